@@ -62,7 +62,7 @@ run exits with the code of its program, or with 128 + the signal that ended the 
   127  the program does not exist";
 
 /// For each field that the registry names when it refuses a value: the flag that sets it.
-const FLAGS: [(&str, &str); 28] = [
+const FLAGS: [(&str, &str); 27] = [
     ("bake", "--bake"),
     ("canary.basis_points", "--share"),
     ("counter", "--counter"),
@@ -80,7 +80,6 @@ const FLAGS: [(&str, &str); 28] = [
     ("policy.outliers.max_ejected_percent", "--max-ejected"),
     ("policy.slow_start", "--slow-start"),
     ("policy.subset_size", "--subset"),
-    ("policy.warm_up", "--warm-up"),
     ("query", "--query"),
     ("rules.cookie", "--cookie"),
     ("rules.group", "--to"),

@@ -361,7 +361,7 @@ impl Worker {
         view_state.mark_changed();
         loop {
             let context = &self.shared.context;
-            let due = self.endpoint_set.next_tick(Instant::now());
+            let due = self.endpoint_set.next_tick();
             let event = tokio::select! {
                 () = stop.cancelled() => break,
                 result = view_state.changed() => match result {

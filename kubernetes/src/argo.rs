@@ -3,11 +3,14 @@
 //! Argo starts all new Pods, and pauses. The sync starts a rollout, and later resumes or aborts the
 //! Rollout. `rules` decides that from the current state alone, so a process can end at any moment.
 
-mod actions;
+mod action;
 mod events;
+mod execute;
 mod object;
+mod refusals;
 mod releases;
 mod rules;
+mod service_state;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -26,8 +29,10 @@ use trimtab_proto::v1::Rollout;
 use crate::apiserver::events::{Event, REPEAT_AFTER};
 use crate::apiserver::{self, WATCH_SECONDS, describe};
 use crate::argo::object::{ArgoRollout, resource};
+use crate::argo::refusals::{Attempt, Refusals};
 use crate::argo::releases::Releases;
-use crate::argo::rules::{Decision, ServiceState};
+use crate::argo::rules::Decision;
+use crate::argo::service_state::ServiceState;
 use crate::inventory::Sets;
 
 /// How often the registry is read during a release, and otherwise. A change of the Rollout is
@@ -46,6 +51,7 @@ pub(crate) struct Controller {
     pub(crate) is_active: watch::Receiver<bool>,
     /// The last message of each Event, by UID and key. It only saves requests.
     pub(crate) written: Mutex<HashMap<String, (String, Instant)>>,
+    pub(crate) refusals: Mutex<Refusals>,
 }
 
 impl Controller {
@@ -89,13 +95,24 @@ impl Controller {
         };
         let Decision { action, mut events } = rules::decide(&releases, &service);
         if let Some(action) = action {
-            match self.act(argo, &releases, &service, &action).await {
-                Ok(true) => events.extend(events::after(&action, &releases, &service)),
-                Ok(false) => {}
-                Err(error) => events.push(Event::warning(
-                    "Blocked",
-                    format!("Cannot {action} yet: {error}"),
-                )),
+            let uid = argo.uid().unwrap_or_default();
+            let attempt = Attempt {
+                action: action.to_string(),
+                rollout_version: argo.resource_version(),
+                service_revision: service.status.revision,
+            };
+            if self.refusals.lock().is_due(&uid, &attempt, Instant::now()) {
+                match self.act(argo, &releases, &service, &action).await {
+                    Ok(true) => events.extend(events::after(&action, &releases, &service)),
+                    Ok(false) => {}
+                    Err(error) => {
+                        self.refusals.lock().record(uid, attempt, Instant::now());
+                        events.push(Event::warning(
+                            "Blocked",
+                            format!("Cannot {action} yet: {error}"),
+                        ));
+                    }
+                }
             }
         }
         events.extend(object::warnings(argo));

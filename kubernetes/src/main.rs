@@ -92,6 +92,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
             sets: newest_sets.clone(),
             is_active: registry.is_active.subscribe(),
             written: Default::default(),
+            refusals: Default::default(),
         });
         for namespace in args.namespaces {
             tasks.spawn(Arc::clone(&controller).run(namespace));

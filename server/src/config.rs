@@ -69,6 +69,14 @@ pub struct Listeners {
     pub http: Option<SocketAddr>,
 }
 
+impl Listeners {
+    /// Whether only processes on this machine can register instances. `main` is the main port.
+    pub(crate) fn has_only_local_instances(&self, main: SocketAddr) -> bool {
+        let mut registering = [main].into_iter().chain(self.eureka);
+        registering.all(|address| address.ip().is_loopback())
+    }
+}
+
 /// Valid settings of a replica.
 #[derive(Clone, Debug)]
 pub struct Config {

@@ -31,6 +31,7 @@ pub mod raft;
 pub mod replica;
 pub mod scrape;
 mod sparse_map;
+pub mod tasks;
 pub mod views;
 mod wall_clock;
 pub mod webhook_sender;

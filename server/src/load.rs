@@ -3,5 +3,6 @@
 pub(crate) mod convert;
 pub mod disruptions;
 mod drained_groups;
+pub mod hang_limits;
 pub mod report_limit;
 pub mod reports;

@@ -11,7 +11,6 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 use trimtab_registry::revision::Revision;
 
@@ -29,7 +28,6 @@ use crate::auth::open_connections::OpenConnections;
 use crate::auth::tls_settings::Dialer;
 use crate::bootstrap::error::BootstrapError;
 use crate::bootstrap::marker_files::MarkerFiles;
-use crate::bootstrap::removed_member;
 use crate::bootstrap::{Bootstrapped, bootstrap, configured_peers, step_back};
 use crate::callers::ack_collector::AckCollector;
 use crate::callers::callers_file;
@@ -38,14 +36,9 @@ use crate::callers::lost_callers::LostCallers;
 use crate::callers::poller::Poller;
 use crate::config::Config;
 use crate::config::Listeners;
-use crate::controllers::cluster_version;
-use crate::controllers::drain_expiry;
-use crate::controllers::rollouts;
-use crate::controllers::webhook;
 use crate::lease::forward;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
-use crate::lease::retirement;
 use crate::load::disruptions::Disruptions;
 use crate::load::reports::Reports;
 use crate::net::bind;
@@ -68,16 +61,13 @@ use crate::replica::pressure_level::MemoryPressure;
 use crate::replica::sources::SourceStreams;
 use crate::replica::timeline::Timeline;
 use crate::scrape::Scraper;
+use crate::tasks::Supervisor;
 use crate::views::store::Views;
 use crate::webhook_sender::{Sender, WebhookError};
 
+mod background;
 mod main_port;
-mod tasks;
-
-use self::tasks::{
-    detect_no_leader, end_old_connections, log_certificate_alarms, reserve_for_replicas,
-    save_callers, stop_when_removed,
-};
+mod upkeep;
 
 /// How long open requests may take to end at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,7 +104,7 @@ pub struct Node {
     /// Stops the gRPC server, after leadership was transferred.
     closing: CancellationToken,
     server: JoinHandle<()>,
-    tasks: TaskTracker,
+    tasks: Supervisor,
     _raft_runtime: RaftRuntime,
 }
 
@@ -300,7 +290,6 @@ impl Node {
             Arc::clone(&poller),
             peers.clone(),
         );
-        let (no_leader_sender, no_leader) = watch::channel(false);
         let context = Context {
             id: config.id,
             started,
@@ -323,11 +312,10 @@ impl Node {
             failing: watch::Sender::default(),
             scraper: Scraper::new(
                 config.tls.as_ref().map(|tls| tls.credentials.clone()),
-                address.ip().is_loopback(),
+                listeners.has_only_local_instances(address),
             ),
             poller,
             ack_collector: Arc::new(ack_collector),
-            no_leader,
             server_state: Arc::default(),
             settles_at,
             listeners,
@@ -340,64 +328,55 @@ impl Node {
             connections_max: acceptor.limit.max(),
             memory_pressure,
             accepts_plain_text,
+            task_failures: Arc::default(),
             stop,
         };
         let admin = Admin::new(context.clone());
 
         let closing = CancellationToken::new();
         let stepped_back = CancellationToken::new();
-        let (handle, peers) = (&context.handle, &context.peers);
-        let (lessor, collector) = (&context.lessor, &context.ack_collector);
-        let keepalives = Arc::clone(&context.keepalives);
-        let views = Arc::clone(&context.views);
-        let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
-        let background: [BoxFuture<'static, ()>; 20] = [
-            Box::pin(Arc::clone(lessor).run(handle.clone())),
-            Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
-            Box::pin(async move { views.run().await }),
-            Box::pin(Arc::clone(&context.poller).run(settles_at)),
-            Box::pin(retirement::end_drains(keepalives, Arc::clone(collector))),
-            Box::pin(drain_expiry::run(context.clone())),
-            Box::pin(rollouts::run(context.clone(), admin.clone())),
-            Box::pin(webhook::run(context.clone(), admin.clone())),
-            Box::pin(admin.clone().monitor_services()),
-            Box::pin(admin.clone().record_load()),
-            Box::pin(cluster_version::raise(handle.clone(), peers.clone())),
-            Box::pin(reserve_for_replicas(
-                peers.clone(),
-                Arc::clone(&acceptor.limit),
-            )),
-            Box::pin(end_old_connections(context.clone())),
-            Box::pin(memory_overload::watch_memory(memory_limit, pressure)),
-            Box::pin(log_certificate_alarms(context.clone())),
-            Box::pin(removed_member::find_out(context.clone())),
-            Box::pin(handle.clone().check_serving()),
-            Box::pin(detect_no_leader(handle.clone(), no_leader_sender)),
-            Box::pin(stepping_back),
-            Box::pin(stop_when_removed(context.clone())),
-        ];
-        let tasks = TaskTracker::new();
-        for task in background {
-            tasks.spawn(closing.clone().run_until_cancelled_owned(task));
-        }
+        let tasks = Supervisor::new(closing.clone(), Arc::clone(&context.task_failures));
+        background::start(&tasks, &context, &admin, forwarder);
+        let limit = (context.peers.clone(), Arc::clone(&acceptor.limit));
+        tasks.restarting("reserved-connections", &limit, |(peers, limit)| {
+            upkeep::reserve_for_replicas(peers, limit)
+        });
+        tasks.restarting("memory", &pressure, move |pressure| {
+            memory_overload::watch_memory(memory_limit, pressure)
+        });
+        let state = (context.clone(), markers, stepped_back.clone());
+        tasks.restarting(
+            "second-registry",
+            &state,
+            |(context, markers, stepped_back)| step_back::follow(context, markers, stepped_back),
+        );
         let configured = config.members.iter().filter(|(id, _)| **id != config.id);
         let configured = configured.map(|(_, address)| address).chain(&config.join);
-        let check_peers = configured_peers::check(context.clone(), configured.cloned().collect());
-        tasks.spawn(closing.clone().run_until_cancelled_owned(check_peers));
-        let check_connections = peers.clone().replace_misdirected_connections();
-        tasks.spawn(closing.clone().run_until_cancelled_owned(check_connections));
-        tasks.spawn(save_callers(context.clone(), config.data_dir.clone()));
-        let (no_leader, stop) = (context.no_leader.clone(), context.stop.clone());
+        let state = (context.clone(), Vec::from_iter(configured.cloned()));
+        tasks.restarting("configured-peers", &state, |(context, addresses)| {
+            configured_peers::check(context, addresses)
+        });
+        tasks.self_stopping(
+            "callers-file",
+            upkeep::save_callers(context.clone(), config.data_dir.clone()),
+        );
+        let (health, stop) = (context.handle.health(), context.stop.clone());
         let revoked = context.tls.as_ref().map(|tls| tls.credentials.revoked());
-        tasks.spawn(Arc::clone(&context.server_state).run(no_leader, revoked, stop));
-        if let Some(bound) = xds {
-            tasks.spawn(bound.run(acceptor.clone(), context.clone()));
+        tasks.self_stopping(
+            "watch-streams",
+            Arc::clone(&context.server_state).run(health, revoked, stop),
+        );
+        if let Some(xds) = xds {
+            tasks.self_stopping("xds", xds.run(acceptor.clone(), context.clone()));
         }
         if let Some(dns) = dns {
-            tasks.spawn(dns.serve(context.clone(), acceptor.admission.refusals.clone()));
+            tasks.self_stopping(
+                "dns",
+                dns.serve(context.clone(), acceptor.admission.refusals.clone()),
+            );
         }
         if let Some(eureka) = eureka {
-            tasks.spawn(eureka.run(acceptor.clone(), context.clone()));
+            tasks.self_stopping("eureka", eureka.run(acceptor.clone(), context.clone()));
         }
         let api = routes::api(context.clone(), admin.clone(), config.console);
         if let Some(http) = http {
@@ -409,17 +388,20 @@ impl Node {
             };
             let mut hosts = config.http_hosts;
             hosts.extend(advertised.rsplit_once(':').map(|(host, _)| host.to_owned()));
-            tasks.spawn(http.serve(routes::http_port(api.clone(), metrics, hosts)));
+            tasks.self_stopping(
+                "http",
+                http.serve(routes::http_port(api.clone(), metrics, hosts)),
+            );
         }
-        tasks.close();
-        let server = tokio::spawn(main_port::serve(
+        let server = main_port::serve(
             listener,
             acceptor,
             context.clone(),
             admin,
             routes::main_port(api),
             closing.clone(),
-        ));
+        );
+        let server = tokio::spawn(tasks.stop_at_panic("main-port", Box::pin(server)));
         Ok(Node {
             address,
             context,
@@ -444,15 +426,12 @@ impl Node {
     /// Waits until this replica serves views: it has caught up, and after a restore instances had
     /// time to register.
     pub async fn ready(&self) -> Result<(), String> {
-        let mut status = self.context.handle.status();
-        let decided = status.wait_for(|status| status.caught_up || status.fatal.is_some());
-        match decided.await {
-            Ok(status) => {
-                if let Some(reason) = &status.fatal {
-                    return Err(reason.clone());
-                }
-            }
-            Err(_) => return Err("the replica has stopped".to_owned()),
+        let handle = &self.context.handle;
+        handle
+            .wait_for_health(|health| health.has_caught_up || !health.is_live())
+            .await;
+        if let Some(reason) = self.failure() {
+            return Err(reason);
         }
         if let Some(at) = self.context.settles_at {
             sleep_until(at).await;
@@ -462,11 +441,22 @@ impl Node {
 
     /// Waits until the replica stops because of a fatal error. Returns the error.
     pub async fn failed(&self) -> String {
-        let mut status = self.context.handle.status();
-        match status.wait_for(|status| status.fatal.is_some()).await {
-            Ok(status) => status.fatal.clone().unwrap_or_default(),
-            Err(_) => "the replica has stopped".to_owned(),
+        let (mut status, mut fatal) = (
+            self.context.handle.status(),
+            self.context.task_failures.fatal(),
+        );
+        tokio::select! {
+            _ = status.wait_for(|status| status.fatal.is_some()) => {}
+            _ = fatal.wait_for(Option::is_some) => {}
         }
+        self.failure()
+            .unwrap_or_else(|| "the replica has stopped".to_owned())
+    }
+
+    /// The fatal error of Raft or of an essential task.
+    fn failure(&self) -> Option<String> {
+        let of_raft = self.context.handle.status().borrow().fatal.clone();
+        of_raft.or_else(|| self.context.task_failures.fatal().borrow().clone())
     }
 
     /// Waits until this replica must return to an older cluster that still knows it. Then shut it
@@ -479,7 +469,7 @@ impl Node {
     /// Raft, then closes the listener.
     pub async fn shutdown(self) {
         info!("stopping");
-        let fatal = self.context.handle.status().borrow().fatal.clone();
+        let fatal = self.failure();
         self.context.poller.stopping();
         let losses = self.context.poller.to_keep();
         self.context.stop.cancel();

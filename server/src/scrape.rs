@@ -33,7 +33,7 @@ const LARGE_BYTES: usize = 1 << 20;
 /// Large scrapes of one pool at once. Further ones are skipped.
 const LARGE_MAX: usize = 2;
 
-/// Of each pool. It may read the bytes of one second at once.
+/// The rate and the burst of each pool's token bucket.
 const BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 const BURST: Duration = Duration::from_secs(1);
 
@@ -55,7 +55,8 @@ struct Pool {
 }
 
 impl Scraper {
-    /// `allows_loopback`: the replica listens only there, so each client is on its machine.
+    /// `allows_loopback`: only processes on this machine can register instances. Otherwise a remote
+    /// client could make the replica send requests to ports that only this machine reaches.
     pub(crate) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Arc<Scraper> {
         // Each connection takes one of the files that the replica keeps for itself.
         let [usual, costly, requested] = [48, 24, 20].map(Pool::new);

@@ -69,6 +69,9 @@ pub struct Sender {
     requests: Semaphore,
     /// When and why the last request has failed. `None` if it has succeeded.
     last_failure: Mutex<Option<(Instant, String)>>,
+    /// The same for the last event that was given up. The success of a later event does not hide
+    /// it.
+    last_loss: Mutex<Option<(Instant, String)>>,
     pub(crate) failures: Counter,
 }
 
@@ -124,6 +127,7 @@ impl Sender {
             settings,
             requests: Semaphore::new(REQUESTS_MAX),
             last_failure: Mutex::default(),
+            last_loss: Mutex::default(),
             failures: Counter::default(),
         };
         sender.request("", "").await?;
@@ -145,9 +149,21 @@ impl Sender {
         result
     }
 
-    /// Why the last request has failed, if that was within the last hour.
+    /// Records that an event is not sent again.
+    pub(crate) fn record_loss(&self, message: &Message, error: &WebhookError) {
+        let reason = format!("an event {} was dropped, because {error}", message.kind);
+        *self.last_loss.lock() = Some((Instant::now(), reason));
+    }
+
+    /// Forgets the last lost event, after an operator has tested the webhook.
+    pub(crate) fn forget_loss(&self) {
+        *self.last_loss.lock() = None;
+    }
+
+    /// Why the last request has failed or an event was lost, if that was within the last hour.
     pub(crate) fn failure(&self) -> Option<String> {
-        let (at, error) = self.last_failure.lock().clone()?;
+        let failure = self.last_failure.lock().clone();
+        let (at, error) = failure.max(self.last_loss.lock().clone())?;
         (at.elapsed() < FAILURE_SHOWN_FOR).then_some(error)
     }
 

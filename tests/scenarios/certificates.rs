@@ -155,7 +155,7 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
         .iter()
         .map(|alarm| alarm.severity())
         .collect();
-    assert_eq!(severities, [trimtab_proto::v1::Severity::Warning]);
+    assert_eq!(severities, [trimtab_proto::v1::Severity::Critical]);
 
     let after = cluster.status(leader).await;
     let terms = |status: &[trimtab_proto::v1::ReplicaStatus]| -> Vec<u64> {

@@ -24,7 +24,6 @@ fn every_policy() -> Policy {
         balancing: Balancing::ConsistentHash,
         prefer_zone: true,
         subset_size: NonZeroU32::new(50),
-        warm_up: Duration::from_secs(30),
         slow_start: Duration::from_secs(20),
         outliers: OutlierPolicy {
             enabled: false,
@@ -111,7 +110,7 @@ async fn policy_reaches_callers_at_every_replica() {
         assert!(policy.prefer_zone);
         assert_eq!(policy.balancing(), v1::Balancing::ConsistentHash);
         assert_eq!(policy.subset_size, 50);
-        assert_eq!(policy.warm_up.map(|duration| duration.seconds), Some(30));
+        assert_eq!(policy.slow_start.map(|duration| duration.seconds), Some(20));
         let outliers = policy.outliers.expect("a policy for outliers");
         assert!(outliers.disabled);
         assert_eq!(outliers.consecutive_failures, 3);

@@ -16,7 +16,10 @@ const KIND: (&str, u16) = ("GET /", 200);
 fn read(headers: &[(String, String)], body: &[u8], part_bytes: usize, reads_body: bool) -> Traits {
     let mut map = HeaderMap::new();
     for (name, value) in headers {
-        map.append(name.parse::<HeaderName>().unwrap(), value.parse().unwrap());
+        map.append(
+            name.parse::<HeaderName>().expect("valid"),
+            value.parse().expect("valid"),
+        );
     }
     let mut reader = Reader::new(&map, reads_body);
     body.chunks(part_bytes).for_each(|part| reader.add(&part));
@@ -35,7 +38,7 @@ fn compare(control: &Traits, canary: &Traits) -> Comparison {
     for _ in 0..5 {
         assert_eq!(sampler.compare(KIND, false, control), None);
     }
-    sampler.compare(KIND, true, canary).unwrap()
+    sampler.compare(KIND, true, canary).expect("valid")
 }
 
 #[test]

@@ -222,9 +222,7 @@ impl World {
     }
 
     fn look_again(&mut self, number: usize, service: usize) -> Result<(), String> {
-        // The steps of a warm-up always take effect.
-        let is_warming = self.callers[number].picks[service].ramp.is_on();
-        let takes_notice = is_warming || self.setup.planted != Some(Planted::CallsTheEjected);
+        let takes_notice = self.setup.planted != Some(Planted::CallsTheEjected);
         self.look_after(number, service, takes_notice)?;
         self.expect_picks(number, service)?;
         self.try_waiting(number, service)
@@ -416,7 +414,6 @@ impl World {
             let is_held = held.values().any(|holding| holding.address == **address);
             connection.is_verified |= !is_held && connection.state != ConnectionState::Disconnected;
         }
-        self.warm_up(number, service, before);
         // Check now and again below: calls can start in between, and the next step may change the
         // order of groups.
         self.expect_picks(number, service)?;
@@ -440,7 +437,6 @@ impl World {
         service: usize,
         takes_notice: bool,
     ) -> Result<(), String> {
-        let forgets_time = self.setup.planted == Some(Planted::ForgetsTime);
         let now = Duration::from_millis(self.now);
         let caller = &mut self.callers[number];
         let rng = caller.chance.generator();
@@ -448,7 +444,7 @@ impl World {
         for wish in wishes {
             self.fulfil(number, service, wish);
         }
-        if let Some(due) = due.filter(|_| !forgets_time) {
+        if let Some(due) = due {
             // Round up to whole milliseconds, so that it does not run too early.
             let at = due.as_nanos().div_ceil(1_000_000) as u64;
             let at = at.max(self.now + 1);

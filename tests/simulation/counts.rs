@@ -51,8 +51,6 @@ pub(crate) struct Counts {
     pub(crate) repeats: u64,
     /// Instances or releases that failed calls or were slow.
     pub(crate) ailments: u64,
-    /// Warm-ups: a caller raised the share of a group in steps.
-    pub(crate) ramps: u64,
     pub(crate) switches: u64,
     /// Views that dropped instances which a caller kept.
     pub(crate) shrinks: u64,
@@ -119,7 +117,6 @@ impl Counts {
         self.calls_failed += other.calls_failed;
         self.repeats += other.repeats;
         self.ailments += other.ailments;
-        self.ramps += other.ramps;
         self.switches += other.switches;
         self.shrinks += other.shrinks;
         self.moved += other.moved;

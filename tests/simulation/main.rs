@@ -50,7 +50,6 @@ mod switches;
 mod trace;
 mod transmission;
 mod vanished_instances;
-mod warm_up;
 mod world;
 mod wrong_deltas;
 

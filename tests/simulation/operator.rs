@@ -100,7 +100,7 @@ impl World {
     }
 
     fn choose(&mut self, members: &Members) {
-        if members.is_between() || members.membership.is_empty() {
+        if members.is_joint() || members.membership.is_empty() {
             return;
         }
         self.send_away(members);
@@ -246,7 +246,7 @@ impl World {
     pub(crate) fn may_lose(&self, id: u64) -> bool {
         let members = self.ledger.members();
         self.operator.job.is_none()
-            && !members.is_between()
+            && !members.is_joint()
             && self.bears(&members, &members.roles.voters, Some(id))
     }
 
@@ -349,7 +349,7 @@ impl World {
             }
         }
         let voters = members.roles.voters.len();
-        if members.is_between() || voters > VOTERS_MAX {
+        if members.is_joint() || voters > VOTERS_MAX {
             return Err(format!("in the end there are {:?}", members.roles));
         }
         let member_machines = self

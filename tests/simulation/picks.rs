@@ -13,7 +13,6 @@ use crate::expected::{Carrying, Expected, Member, expect};
 use crate::lost_registry;
 use crate::planted::Planted;
 use crate::vanished_instances::{Missed, still_held};
-use crate::warm_up::{Ramp, Weights};
 use crate::world::{SERVICES, World};
 
 /// The record of one caller's picks for one service.
@@ -25,8 +24,7 @@ pub(crate) struct Picks {
     /// The instances that the caller keeps although a view dropped them.
     pub(crate) held: Missed,
     /// The share that the caller gives each group. [`World::check_shares`] checks it.
-    pub(crate) weights: Weights,
-    pub(crate) ramp: Ramp,
+    pub(crate) weights: BTreeMap<String, u32>,
     /// The ids of the instances that the caller has ejected.
     pub(crate) ejected: BTreeSet<String>,
     /// The instances that may be picked, until the view or a connection changes.
@@ -158,6 +156,27 @@ impl World {
         self.check_shares(number, service)
     }
 
+    /// Checks that the shares of a caller are those of the route that it uses.
+    fn check_shares(&self, number: usize, service: usize) -> Result<(), String> {
+        let (caller, name) = (&self.callers[number], SERVICES[service]);
+        let parsed = ServiceName::parse(name).expect("a name");
+        let Some(view) = self.ledger.view_at(&parsed, caller.core.used(name)) else {
+            return Ok(());
+        };
+        let route = view.route.weights.iter();
+        let mut due = BTreeMap::from_iter(route.map(|(group, weight)| (group.to_string(), weight)));
+        let mut used = caller.picks[service].weights.clone();
+        for weights in [&mut due, &mut used] {
+            weights.retain(|_, weight| *weight > 0);
+        }
+        if used == due {
+            return Ok(());
+        }
+        Err(format!(
+            "caller {number} gives the groups of {name} {used:?}, and should give them {due:?}"
+        ))
+    }
+
     /// Checks a pick, or that no instance was available.
     pub(crate) fn check_pick(
         &mut self,
@@ -168,9 +187,6 @@ impl World {
     ) -> Result<(), String> {
         let service = call.service;
         let wrong = |what: String| Err(format!("caller {number} of {}: {what}", SERVICES[service]));
-        if self.callers[number].picks[service].ramp.is_on() {
-            self.check_shares(number, service)?;
-        }
         let caller = &mut self.callers[number];
         let used = caller.core.used(SERVICES[service]);
         let picks = &mut caller.picks[service];

@@ -53,8 +53,6 @@ pub(crate) enum Planted {
     /// Replicas do not check each other's data directories. So a replica that lost its data can
     /// vote a second time.
     DisksUnchecked,
-    /// A caller does nothing at scheduled times: warm-ups stop, and ejected instances never return.
-    ForgetsTime,
     /// A caller continues to call the instances that it has ejected.
     CallsTheEjected,
     /// The calls of a caller wait although a dark group has ready instances.
@@ -102,7 +100,7 @@ impl Planted {
             Self::AcksOfOneReplica => "all callers were said to use",
             Self::CallerGoesBack => "went back from",
             Self::CallerStaysDeaf => "did not converge",
-            Self::KeepsOldRoute | Self::ForgetsTime => "gives groups of",
+            Self::KeepsOldRoute => "gives the groups of",
             Self::DeltaOnWrongBase | Self::CallsTheEjected => "not one of",
             Self::AckBeforeSwap => "its calls follow",
             Self::LossOfConnectionUnnoticed | Self::DarkGroupsUnused => "no call got through",
@@ -117,7 +115,7 @@ impl Planted {
 
     /// All planted bugs, each with the number of seeds within which it must be found. This is
     /// several times the average.
-    pub(crate) const ALL: [(Planted, u64); 30] = [
+    pub(crate) const ALL: [(Planted, u64); 29] = [
         (Planted::AcknowledgeBeforeSync, 300),
         (Planted::LostTruncation, 300),
         (Planted::PublishBeforeCommit, 20),
@@ -140,7 +138,6 @@ impl Planted {
         (Planted::LossOfConnectionUnnoticed, 100),
         (Planted::TurnsSkipped, 20),
         (Planted::DisksUnchecked, 2_000),
-        (Planted::ForgetsTime, 50),
         (Planted::CallsTheEjected, 100),
         (Planted::DarkGroupsUnused, 50),
         (Planted::RegistriesTakenForOne, 20),

@@ -54,17 +54,11 @@ pub(crate) fn policy(chance: &mut Chance) -> RoutePolicy {
     } else {
         0
     };
-    let warm_up = if chance.per_mille(400) {
-        chance.between(300, 8_000)
-    } else {
-        0
-    };
     RoutePolicy {
         fallback: fallbacks[chance.index(fallbacks.len())],
         balancing: balancings[chance.index(balancings.len())],
         prefer_zone: chance.per_mille(500),
         subset_size: Count::new("subset", subset).expect("in range"),
-        warm_up: Span::from_millis("warm-up", warm_up).expect("in range"),
         slow_start: Span::default(),
         outliers: outliers(chance),
     }

@@ -180,6 +180,7 @@ pub(crate) fn baseline() -> History {
             Some(LoadResponse {
                 process_id: 1,
                 services,
+                ..LoadResponse::default()
             }),
         );
         history.add(at_ms, &poll);

@@ -276,7 +276,7 @@ impl Caller {
         if has_changed && updates_picker {
             service.picker = Arc::new(service.endpoint_set.picker(now, rng));
         }
-        let due = service.endpoint_set.next_tick(now);
+        let due = service.endpoint_set.next_tick();
         let due = due.saturating_duration_since(self.origin);
         (take_commands(&service.commands), Some(due))
     }

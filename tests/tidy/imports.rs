@@ -32,6 +32,7 @@ const SERVER: &[&[&str]] = &[
         "latency_histogram",
         "long_work",
         "sparse_map",
+        "tasks",
         "wall_clock",
     ],
 ];

@@ -25,7 +25,7 @@ settings stay as they are.
 Examples:
   trimtab policy catalog
   trimtab policy catalog --balancing round-robin
-  trimtab policy catalog --warm-up 30s --prefer-zone on --subset 50
+  trimtab policy catalog --slow-start 30s --prefer-zone on --subset 50
   trimtab policy catalog --eject-after 3 --max-ejected 20% --ejection 10s --wait
   trimtab policy catalog --eject-after off --reason 'the errors are ours' --dry-run
   trimtab policy catalog --defaults --subset 50     defaults for all other settings
@@ -63,13 +63,9 @@ struct Settings {
     #[arg(long, value_name = "N")]
     subset: Option<Subset>,
 
-    /// Time in which a group that never had weight reaches its share: at most 1h, or off
-    #[arg(long, value_name = "DURATION")]
-    warm_up: Option<WarmUp>,
-
     /// Time in which a new instance reaches its share of its group's calls: at most 1h, or off
     #[arg(long, value_name = "DURATION")]
-    slow_start: Option<WarmUp>,
+    slow_start: Option<SlowStart>,
 
     /// Failed calls in a row after which a caller ejects an instance: 1 to 1,000, or off
     #[arg(long, value_name = "N")]
@@ -116,7 +112,7 @@ struct Subset(Option<NonZeroU32>);
 
 /// A duration. 0 means off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct WarmUp(Duration);
+struct SlowStart(Duration);
 
 /// A number of failures. `None` means off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,7 +185,6 @@ impl Settings {
             || self.balancing.is_some()
             || self.prefer_zone.is_some()
             || self.subset.is_some()
-            || self.warm_up.is_some()
             || self.slow_start.is_some()
             || self.eject_after.is_some()
             || self.max_ejected.is_some()
@@ -211,8 +206,9 @@ impl Settings {
             balancing: self.balancing.map_or(now.balancing, Balancing::from),
             prefer_zone: on(self.prefer_zone, now.prefer_zone),
             subset_size: self.subset.map_or(now.subset_size, |Subset(size)| size),
-            warm_up: self.warm_up.map_or(now.warm_up, |WarmUp(span)| span),
-            slow_start: self.slow_start.map_or(now.slow_start, |WarmUp(span)| span),
+            slow_start: self
+                .slow_start
+                .map_or(now.slow_start, |SlowStart(span)| span),
             outliers: OutlierPolicy {
                 enabled: (self.eject_after)
                     .map_or(outliers.enabled, |eject_after| eject_after.0.is_some()),
@@ -269,7 +265,7 @@ fn number_or(text: &str, word: &str) -> Result<Option<NonZeroU32>, String> {
     (text.parse().map(Some)).map_err(|_| format!("write a positive number, or {word}"))
 }
 
-impl FromStr for WarmUp {
+impl FromStr for SlowStart {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
@@ -314,7 +310,6 @@ mod tests {
             balancing: Balancing::ConsistentHash,
             prefer_zone: true,
             subset_size: NonZeroU32::new(50),
-            warm_up: Duration::from_millis(90_500),
             slow_start: Duration::from_secs(20),
             outliers: OutlierPolicy {
                 enabled: true,
@@ -343,7 +338,10 @@ mod tests {
                 ["--max-ejected", "2.5%"],
                 "not a whole percent from 1 to 100",
             ),
-            (["--warm-up", "soon"], "write for example 500ms, 30s or 2m"),
+            (
+                ["--slow-start", "soon"],
+                "write for example 500ms, 30s or 2m",
+            ),
             (["--ejection", "0s"], "it must be more than 0"),
             (["--balancing", "random"], "round-robin"),
         ] {

@@ -16,7 +16,7 @@ pub(crate) fn policy(route: &Route) -> Policy {
 }
 
 /// Returns every setting with its value, in the order and with the names of the flags.
-pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 9] {
+pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 8] {
     let outliers = &policy.outliers;
     let eject_after = if outliers.enabled {
         outliers.consecutive_failures.to_string()
@@ -27,8 +27,7 @@ pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 9] {
         ("balancing", policy.balancing.to_string()),
         ("prefer-zone", on_off(policy.prefer_zone)),
         ("subset", subset(policy.subset_size)),
-        ("warm-up", warm_up(policy.warm_up)),
-        ("slow-start", warm_up(policy.slow_start)),
+        ("slow-start", duration_or_off(policy.slow_start)),
         ("eject-after", eject_after),
         ("max-ejected", format!("{}%", outliers.max_ejected_percent)),
         ("ejection", exact_duration(outliers.base_ejection)),
@@ -44,8 +43,8 @@ pub(crate) fn differences(before: &Policy, after: &Policy) -> Vec<(&'static str,
         .collect()
 }
 
-/// Lists the settings that differ from the defaults: "prefer-zone on, warm-up 30s". Returns `None`
-/// if there are none.
+/// Lists the settings that differ from the defaults: "prefer-zone on, slow-start 30s". Returns
+/// `None` if there are none.
 pub(crate) fn unusual(route: &Route) -> Option<String> {
     let differences = differences(&Policy::default(), &policy(route)).into_iter();
     let said: Vec<String> = differences
@@ -103,8 +102,8 @@ fn subset(size: Option<NonZeroU32>) -> String {
     size.map_or("all".to_owned(), |size| size.to_string())
 }
 
-fn warm_up(warm_up: Duration) -> String {
-    match warm_up {
+fn duration_or_off(duration: Duration) -> String {
+    match duration {
         Duration::ZERO => "off".to_owned(),
         some => exact_duration(some),
     }

@@ -45,7 +45,7 @@ fn changes_have_a_stable_json_form() {
     golden::check_json("rollback.json", &change(&["rollback", "catalog", "--step"]));
     golden::check_json(
         "policy.json",
-        &change(&["policy", "catalog", "--warm-up", "30s"]),
+        &change(&["policy", "catalog", "--slow-start", "30s"]),
     );
     golden::check_json(
         "instance-capacity.json",
@@ -147,7 +147,6 @@ fn concurrent_changes_of_different_settings_all_hold() {
         ["--balancing", "round-robin"],
         ["--prefer-zone", "on"],
         ["--subset", "50"],
-        ["--warm-up", "30s"],
         ["--slow-start", "20s"],
         ["--ejection", "10s"],
     ];
@@ -160,7 +159,6 @@ fn concurrent_changes_of_different_settings_all_hold() {
     assert_eq!(policy["balancing"], "round-robin");
     assert_eq!(policy["prefer_zone"], true);
     assert_eq!(policy["subset_size"], 50);
-    assert_eq!(policy["warm_up_ms"], 30_000.0);
     assert_eq!(policy["slow_start_ms"], 20_000.0);
     assert_eq!(policy["outliers"]["base_ejection_ms"], 10_000.0);
 }
@@ -168,11 +166,11 @@ fn concurrent_changes_of_different_settings_all_hold() {
 #[test]
 fn a_policy_out_of_range_is_refused_with_field_value_and_rule() {
     let (registry, _held) = registry();
-    let refused = registry.run(&["policy", "catalog", "--warm-up", "2h"]);
+    let refused = registry.run(&["policy", "catalog", "--slow-start", "2h"]);
     assert_eq!(refused.code, Some(3));
-    let said = "--warm-up must be 0 ms to 1 h, but is \"2 h\"";
+    let said = "--slow-start must be 0 ms to 1 h, but is \"2 h\"";
     assert!(refused.stderr.contains(said), "{}", refused.stderr);
-    let unknown = registry.run(&["policy", "nobody", "--warm-up", "2s"]);
+    let unknown = registry.run(&["policy", "nobody", "--slow-start", "2s"]);
     assert_eq!(unknown.code, Some(4), "{}", unknown.stderr);
 }
 

@@ -128,16 +128,16 @@ fn every_command_gives_up_after_its_timeout() {
     }
 }
 
-/// Copies bytes from one connection to another. Drops those for which `may_pass` returns false.
+/// Copies bytes from one connection to another. Drops those for which `is_transient` returns false.
 fn forward(
     mut from: TcpStream,
     mut to: TcpStream,
-    mut may_pass: impl FnMut(&[u8]) -> bool + Send + 'static,
+    mut is_transient: impl FnMut(&[u8]) -> bool + Send + 'static,
 ) {
     thread::spawn(move || {
         let mut bytes = [0; 65_536];
         while let Ok(read @ 1..) = from.read(&mut bytes) {
-            if may_pass(&bytes[..read]) && to.write_all(&bytes[..read]).is_err() {
+            if is_transient(&bytes[..read]) && to.write_all(&bytes[..read]).is_err() {
                 return;
             }
         }

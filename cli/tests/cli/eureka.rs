@@ -221,14 +221,14 @@ fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instan
     ] {
         assert_eq!(status(&address, request), 403, "{request}");
     }
+    register(&address, &instance("catalog", "older", 1));
+    register(&address, &instance("catalog", "v1", 1002));
     assert_eq!(status(&address, "GET /BANK"), 404);
     assert!(
         !send(&address, "GET /vips/bank", "", "")
             .body
             .contains("1009")
     );
-    register(&address, &instance("catalog", "older", 1));
-    register(&address, &instance("catalog", "v1", 1002));
     assert_eq!(
         Caller::default().poll(&address),
         Ok(vec![(1002, 1), (1001, 1)])

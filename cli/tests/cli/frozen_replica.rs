@@ -9,12 +9,11 @@ use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use trimtab_proto::internal::v1::peer_client::PeerClient;
-use trimtab_proto::internal::v1::{IdentifyRequest, ReplicaStatusRequest};
+use trimtab_proto::internal::v1::{HeartbeatRequest, IdentifyRequest};
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::{
-    Instance, KeepaliveRequest, LeaseRef, RegisterRequest, ReplicaRole, ResolveRequest,
-    resolve_response,
+    Instance, KeepaliveRequest, LeaseRef, RegisterRequest, ResolveRequest, resolve_response,
 };
 use trimtab_tests::harness::Harness;
 use trimtab_tests::process::Process;
@@ -100,12 +99,12 @@ async fn leader_among(registry: &Registry, ids: &[u64]) -> u64 {
     let own = peers[0].identify(introduce).await.unwrap().into_inner();
     loop {
         for (id, peer) in ids.iter().zip(&mut peers) {
-            let cluster_id = own.cluster_id;
-            let told = peer
-                .replica_status(ReplicaStatusRequest { cluster_id })
-                .await;
-            let status = told.unwrap().into_inner().status.unwrap();
-            if status.role() == ReplicaRole::Leader {
+            let request = HeartbeatRequest {
+                cluster_id: own.cluster_id,
+                ..HeartbeatRequest::default()
+            };
+            let answer = peer.heartbeat(request).await.unwrap().into_inner();
+            if answer.leader_if_current == Some(*id) {
                 return *id;
             }
         }

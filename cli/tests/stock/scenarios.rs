@@ -165,7 +165,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     },
     Scenario {
         name: "policy_raises_new_groups_and_instances_slowly",
-        play: policy::ramps,
+        play: policy::slow_start,
     },
     Scenario {
         name: "a_refusal_is_shown_to_the_operator",

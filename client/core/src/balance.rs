@@ -25,6 +25,5 @@ mod subset;
 #[cfg(test)]
 pub(crate) mod test_support;
 mod unreachable;
-mod warm_up;
 mod weighted_round_robin;
 mod zone_split;

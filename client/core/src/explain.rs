@@ -58,8 +58,6 @@ pub struct GroupExplanation {
 pub enum Note {
     /// The group has weight, but none of its instances is connected.
     Unreachable,
-    /// The share is being raised slowly.
-    WarmingUp,
     /// Ejected and SUSPECT instances take calls too, because there are too few others.
     Panic,
     /// No READY instance is connected, so SUSPECT instances take calls.
@@ -241,8 +239,6 @@ fn note<C: Connection>(
     let mut suspects = takes_calls.map(|instance| instance.status == InstanceStatus::Suspect);
     if is_named(&fallback.unreachable) {
         Some(Note::Unreachable)
-    } else if is_named(&picker.source().warming_up) {
-        Some(Note::WarmingUp)
     } else if is_named(&fallback.in_panic) {
         Some(Note::Panic)
     } else if suspects.next() == Some(true) && suspects.all(|is_suspect| is_suspect) {
@@ -332,7 +328,6 @@ impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Unreachable => "cannot be reached, other groups get its calls",
-            Self::WarmingUp => "warming up",
             Self::Panic => {
                 "less than half is READY and not ejected, so all that are connected take calls"
             }

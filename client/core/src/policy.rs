@@ -13,8 +13,6 @@ use crate::serde_helpers;
 
 /// The maximum of [`Policy::subset_size`].
 pub const SUBSET_SIZE_MAX: u32 = 10_000;
-/// The maximum of [`Policy::warm_up`].
-pub const WARM_UP_MAX: Duration = Duration::from_secs(3_600);
 /// The maximum of [`Policy::slow_start`].
 pub const SLOW_START_MAX: Duration = Duration::from_secs(3_600);
 /// The maximum of [`OutlierPolicy::consecutive_failures`].
@@ -36,10 +34,6 @@ pub struct Policy {
     /// The number of instances of each group that a caller connects to, at most
     /// [`SUBSET_SIZE_MAX`]. Default: `None`, which means all instances.
     pub subset_size: Option<NonZeroU32>,
-    /// The time in which a group without earlier traffic rises to its full share, at most
-    /// [`WARM_UP_MAX`]. Default: 0.
-    #[serde(rename = "warm_up_ms", serialize_with = "serde_helpers::milliseconds")]
-    pub warm_up: Duration,
     /// The time in which a new instance rises to its full share of its group's calls, at most
     /// [`SLOW_START_MAX`]. Default: 0.
     #[serde(

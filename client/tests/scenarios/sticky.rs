@@ -1,11 +1,9 @@
-//! Sticky calls, the warm-up of a group, and the output of `explain`.
+//! Sticky calls, and the output of `explain`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use tonic::Request;
-use trimtab_client::explain::{Note, Verdict};
-use trimtab_client::policy::Policy;
+use trimtab_client::explain::Verdict;
 use trimtab_client::sticky::{Bucket, StickyKey};
 use trimtab_client::{Balancer, Client};
 use trimtab_proto::demo::v1::GetItemRequest;
@@ -136,37 +134,4 @@ async fn explain_names_why_an_instance_gets_no_calls() {
     let json = serde_json::to_value(&explanation).unwrap();
     assert_eq!(json["groups"][0]["instances"][0]["verdict"], "takes");
     assert_eq!(json["level"], "weighted");
-}
-
-#[tokio::test]
-async fn a_new_group_warms_up_while_a_caller_runs() {
-    let (v1, v2) = (Instance::start("v1", "a"), Instance::start("v2", "b"));
-    let registry = FakeRegistry::start().await.unwrap();
-    let mut service = catalog(&[("v1", 10_000)], &[&v1, &v2]);
-    service.set_policy(Policy {
-        warm_up: Duration::from_secs(3),
-        ..Policy::default()
-    });
-    registry.publish(service).unwrap();
-    let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
-    let all = [("v2", 10_000)];
-    let revision = registry
-        .change("catalog", |service| service.set_weights(&all))
-        .unwrap();
-    let mut shares = Vec::new();
-    until("the end of the warm-up", || {
-        let explanation = balancer.explain();
-        let group = explanation.groups.iter().find(|group| group.name == "v2");
-        let group = group.filter(|_| explanation.revision >= revision);
-        let Some(group) = group else {
-            return false;
-        };
-        shares.push(group.share);
-        assert_eq!(group.note == Some(Note::WarmingUp), group.share < 99.9);
-        group.share > 99.9
-    })
-    .await;
-    assert!(shares.is_sorted(), "{shares:?}");
-    assert!(shares[0] < 99.9, "{shares:?}");
 }

@@ -67,8 +67,7 @@ prop_compose! {
             balancing,
             prefer_zone: flags.1,
             subset_size: numbers.0,
-            warm_up: times.0,
-            slow_start: times.1,
+            slow_start: times.0,
             outliers: Some(wire::OutlierPolicy {
                 disabled: flags.2,
                 consecutive_failures: numbers.1,

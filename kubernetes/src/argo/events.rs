@@ -6,8 +6,9 @@ use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{GroupState, RolloutCause, RolloutState};
 
 use crate::apiserver::events::Event;
+use crate::argo::action::Action;
 use crate::argo::releases::Releases;
-use crate::argo::rules::{Action, ServiceState, is_live};
+use crate::argo::service_state::{ServiceState, is_live};
 
 /// The current step of the rollout of the new release, or its verdict.
 pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event> {

@@ -1,50 +1,19 @@
 //! Decides the next action for one Rollout (pure).
 
-use std::fmt;
-use std::time::Duration;
-
-use trimtab_admin::percent::WHOLE;
-use trimtab_admin::rollout::Plan;
-use trimtab_proto::v1::{
-    DescribeResponse, GroupState, GroupStatus, Rollout, RolloutCause, RolloutState, Severity,
-};
+use trimtab_proto::v1::{GroupState, RolloutCause, RolloutState, Severity};
 
 use crate::apiserver::events::Event;
+use crate::argo::action::Action;
 use crate::argo::events;
 use crate::argo::object::TEARDOWN_AFTER;
 use crate::argo::releases::{Releases, not_followed};
-
-/// What the registry knows about a service.
-#[derive(Debug, Default)]
-pub(super) struct ServiceState {
-    pub(super) status: DescribeResponse,
-    /// The newest first.
-    pub(super) rollouts: Vec<Rollout>,
-    /// The time since the last change of the route. Only known while Argo waits, and the new
-    /// release has all calls.
-    pub(super) route_age: Duration,
-}
+use crate::argo::service_state::{ServiceState, is_live};
 
 #[derive(Debug)]
 pub(super) struct Decision {
     pub(super) action: Option<Action>,
     /// What is true now, also if the action fails.
     pub(super) events: Vec<Event>,
-}
-
-#[derive(Debug, PartialEq)]
-pub(super) enum Action {
-    Start(Box<Plan>),
-    /// With the id of the rollout.
-    Promote(u64),
-    Pause(u64),
-    RollBack(u64),
-    SwitchToStable,
-    TearDownStable,
-    /// Makes the Pod template with this hash the stable release of Argo.
-    MakeStable(String),
-    ResumeArgo,
-    AbortArgo,
 }
 
 /// An action, nothing to do, or what a person must do.
@@ -238,70 +207,6 @@ fn finish(argo: &Releases, service: &ServiceState) -> Next {
             &format!("The service has an alarm: {}", alarm.message),
         )),
         None => Ok(Some(Action::TearDownStable)),
-    }
-}
-
-pub(super) fn is_live(rollout: &Rollout) -> bool {
-    !matches!(
-        rollout.state(),
-        RolloutState::Done | RolloutState::RolledBack | RolloutState::TakenOver
-    )
-}
-
-impl ServiceState {
-    /// The newest rollout, and its canary.
-    pub(super) fn newest(&self) -> Option<(&Rollout, &str)> {
-        let rollout = self.rollouts.first()?;
-        let target = rollout
-            .targets
-            .iter()
-            .find(|target| target.service == self.status.service)?;
-        Some((rollout, &target.canary))
-    }
-
-    /// The rollout that has given its canary all calls, if that still has them.
-    pub(super) fn shipped(&self) -> Option<&Rollout> {
-        let (rollout, canary) = self.newest()?;
-        (rollout.state() == RolloutState::Done && self.has_all_calls(canary)).then_some(rollout)
-    }
-
-    pub(super) fn group(&self, name: &str) -> Option<&GroupStatus> {
-        self.status.groups.iter().find(|group| group.name == name)
-    }
-
-    fn is_rolled_back(&self, name: &str) -> bool {
-        self.group(name)
-            .is_some_and(|group| group.state() == GroupState::RolledBack)
-    }
-
-    fn weight(&self, group: &str) -> u32 {
-        let found = self
-            .status
-            .route()
-            .weights
-            .iter()
-            .find(|weight| weight.group == group);
-        found.map_or(0, |weight| weight.basis_points)
-    }
-
-    pub(super) fn has_all_calls(&self, group: &str) -> bool {
-        self.weight(group) == WHOLE
-    }
-}
-
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Action::Start(_) => "start the rollout",
-            Action::Promote(_) => "promote the rollout",
-            Action::Pause(_) => "pause the rollout",
-            Action::RollBack(_) => "roll back",
-            Action::SwitchToStable => "switch to the stable release",
-            Action::TearDownStable => "tear down the old release",
-            Action::MakeStable(_) => "make the shipped release the stable one",
-            Action::ResumeArgo => "resume the Rollout",
-            Action::AbortArgo => "abort the Rollout",
-        })
     }
 }
 

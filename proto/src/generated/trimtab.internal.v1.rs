@@ -130,17 +130,28 @@ pub struct ForwardKeepalivesResponse {
     #[prost(message, repeated, tag = "1")]
     pub lost: ::prost::alloc::vec::Vec<super::super::v1::LeaseRef>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PollRequest {
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeartbeatRequest {
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
-    #[prost(fixed64, tag = "2")]
+    #[prost(uint64, tag = "2")]
+    pub from_replica: u64,
+    #[prost(fixed64, tag = "3")]
     pub known_run: u64,
-    #[prost(uint64, tag = "3")]
+    #[prost(uint64, tag = "4")]
     pub known_version: u64,
+    #[prost(message, optional, tag = "5")]
+    pub failure: ::core::option::Option<Failure>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Failure {
+    #[prost(fixed64, tag = "1")]
+    pub run: u64,
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PollResponse {
+pub struct HeartbeatResponse {
     #[prost(fixed64, tag = "1")]
     pub run: u64,
     #[prost(uint64, tag = "2")]
@@ -151,12 +162,66 @@ pub struct PollResponse {
     pub quorum: ::prost::alloc::vec::Vec<u64>,
     #[prost(bool, tag = "5")]
     pub is_stopping: bool,
+    #[prost(uint64, optional, tag = "6")]
+    pub leader_if_current: ::core::option::Option<u64>,
+    #[prost(uint32, tag = "7")]
+    pub cluster_version: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueryRequest {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(oneof = "query_request::Query", tags = "2, 3, 4, 5, 6, 7")]
+    pub query: ::core::option::Option<query_request::Query>,
+}
+/// Nested message and enum types in `QueryRequest`.
+pub mod query_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Query {
+        #[prost(message, tag = "2")]
+        Acks(super::AcksRequest),
+        #[prost(message, tag = "3")]
+        Load(super::LoadRequest),
+        #[prost(message, tag = "4")]
+        Alarms(super::AlarmsRequest),
+        #[prost(message, tag = "5")]
+        Checkpoints(super::RolloutCheckpointsRequest),
+        #[prost(message, tag = "6")]
+        Status(super::ReplicaStatusRequest),
+        #[prost(message, tag = "7")]
+        Clients(super::ListOwnClientsRequest),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueryResponse {
+    #[prost(oneof = "query_response::Answer", tags = "2, 3, 4, 5, 6, 7")]
+    pub answer: ::core::option::Option<query_response::Answer>,
+}
+/// Nested message and enum types in `QueryResponse`.
+pub mod query_response {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Answer {
+        #[prost(message, tag = "2")]
+        Acks(super::AcksResponse),
+        #[prost(message, tag = "3")]
+        Load(super::LoadResponse),
+        #[prost(message, tag = "4")]
+        Alarms(super::AlarmsResponse),
+        #[prost(message, tag = "5")]
+        Checkpoints(super::RolloutCheckpointsResponse),
+        #[prost(message, tag = "6")]
+        Status(super::ReplicaStatusResponse),
+        #[prost(message, tag = "7")]
+        Clients(super::ListOwnClientsResponse),
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OriginCounts {
-    #[prost(string, tag = "1")]
-    pub origin: ::prost::alloc::string::String,
-    #[prost(btree_map = "string, uint32", tag = "2")]
+    #[prost(enumeration = "CallerKind", tag = "1")]
+    pub kind: i32,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(btree_map = "string, uint32", tag = "3")]
     pub services: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         u32,
@@ -182,15 +247,13 @@ pub struct CallersFile {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcksRequest {
-    #[prost(fixed64, tag = "1")]
-    pub cluster_id: u64,
-    #[prost(string, repeated, tag = "2")]
+    #[prost(string, repeated, tag = "1")]
     pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(uint64, tag = "3")]
+    #[prost(uint64, tag = "2")]
     pub when_confirmed: u64,
-    #[prost(uint64, repeated, tag = "4")]
+    #[prost(uint64, repeated, tag = "3")]
     pub route_revisions: ::prost::alloc::vec::Vec<u64>,
-    #[prost(string, tag = "5")]
+    #[prost(string, tag = "4")]
     pub dependencies_of: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -212,13 +275,11 @@ pub struct AcksResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {
-    #[prost(fixed64, tag = "1")]
-    pub cluster_id: u64,
-    #[prost(string, repeated, tag = "2")]
+    #[prost(string, repeated, tag = "1")]
     pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(bool, tag = "3")]
+    #[prost(bool, tag = "2")]
     pub all_groups: bool,
-    #[prost(enumeration = "TablePeriod", tag = "4")]
+    #[prost(enumeration = "TablePeriod", tag = "3")]
     pub table: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -227,6 +288,11 @@ pub struct LoadResponse {
     pub services: ::prost::alloc::vec::Vec<ServiceLoadTotals>,
     #[prost(fixed64, tag = "2")]
     pub process_id: u64,
+    #[prost(btree_map = "string, uint64", tag = "3")]
+    pub hang_limits: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServiceLoadTotals {
@@ -293,9 +359,7 @@ pub struct CallTotals {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutCheckpointsRequest {
-    #[prost(fixed64, tag = "1")]
-    pub cluster_id: u64,
-    #[prost(uint64, repeated, tag = "2")]
+    #[prost(uint64, repeated, tag = "1")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -305,11 +369,9 @@ pub struct RolloutCheckpointsResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlarmsRequest {
-    #[prost(fixed64, tag = "1")]
-    pub cluster_id: u64,
-    #[prost(string, repeated, tag = "2")]
+    #[prost(string, repeated, tag = "1")]
     pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(bool, tag = "3")]
+    #[prost(bool, tag = "2")]
     pub with_certificates: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -410,37 +472,17 @@ pub struct Voter {
     pub address: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplicaStatusRequest {
-    #[prost(fixed64, tag = "1")]
-    pub cluster_id: u64,
-}
+pub struct ReplicaStatusRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReplicaStatusResponse {
     #[prost(message, optional, tag = "1")]
     pub status: ::core::option::Option<super::super::v1::ReplicaStatus>,
     #[prost(message, repeated, tag = "2")]
     pub alarms: ::prost::alloc::vec::Vec<super::super::v1::Alarm>,
-    #[prost(uint64, optional, tag = "3")]
-    pub leader_if_current: ::core::option::Option<u64>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReportFailureRequest {
-    #[prost(fixed64, tag = "1")]
-    pub cluster_id: u64,
-    #[prost(uint64, tag = "2")]
-    pub from_replica: u64,
-    #[prost(fixed64, tag = "3")]
-    pub run: u64,
-    #[prost(string, tag = "4")]
-    pub error: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReportFailureResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListOwnClientsRequest {
-    #[prost(fixed64, tag = "1")]
-    pub cluster_id: u64,
-    #[prost(bool, tag = "2")]
+    #[prost(bool, tag = "1")]
     pub plain_text_only: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -449,6 +491,38 @@ pub struct ListOwnClientsResponse {
     pub clients: ::prost::alloc::vec::Vec<super::super::v1::ConnectedClient>,
     #[prost(uint64, tag = "2")]
     pub omitted: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CallerKind {
+    Unspecified = 0,
+    Crate = 1,
+    Xds = 2,
+    Eureka = 3,
+}
+impl CallerKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CALLER_KIND_UNSPECIFIED",
+            Self::Crate => "CALLER_KIND_CRATE",
+            Self::Xds => "CALLER_KIND_XDS",
+            Self::Eureka => "CALLER_KIND_EUREKA",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CALLER_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "CALLER_KIND_CRATE" => Some(Self::Crate),
+            "CALLER_KIND_XDS" => Some(Self::Xds),
+            "CALLER_KIND_EUREKA" => Some(Self::Eureka),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -682,95 +756,11 @@ pub mod peer_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        pub async fn poll(
+        pub async fn heartbeat(
             &mut self,
-            request: impl tonic::IntoRequest<super::PollRequest>,
-        ) -> std::result::Result<tonic::Response<super::PollResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/Poll",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Poll"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn acks(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AcksRequest>,
-        ) -> std::result::Result<tonic::Response<super::AcksResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/Acks",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Acks"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn load(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LoadRequest>,
-        ) -> std::result::Result<tonic::Response<super::LoadResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/Load",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Load"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn alarms(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AlarmsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlarmsResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/Alarms",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Alarms"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn report_failure(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReportFailureRequest>,
+            request: impl tonic::IntoRequest<super::HeartbeatRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::ReportFailureResponse>,
+            tonic::Response<super::HeartbeatResponse>,
             tonic::Status,
         > {
             self.inner
@@ -783,20 +773,17 @@ pub mod peer_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/ReportFailure",
+                "/trimtab.internal.v1.Peer/Heartbeat",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "ReportFailure"));
+                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Heartbeat"));
             self.inner.unary(req, path, codec).await
         }
-        pub async fn rollout_checkpoints(
+        pub async fn query(
             &mut self,
-            request: impl tonic::IntoRequest<super::RolloutCheckpointsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RolloutCheckpointsResponse>,
-            tonic::Status,
-        > {
+            request: impl tonic::IntoRequest<super::QueryRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueryResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -807,13 +794,11 @@ pub mod peer_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/RolloutCheckpoints",
+                "/trimtab.internal.v1.Peer/Query",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("trimtab.internal.v1.Peer", "RolloutCheckpoints"),
-                );
+                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Query"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn identify(
@@ -838,54 +823,6 @@ pub mod peer_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Identify"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn replica_status(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReplicaStatusRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReplicaStatusResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/ReplicaStatus",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "ReplicaStatus"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn list_own_clients(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListOwnClientsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListOwnClientsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/ListOwnClients",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "ListOwnClients"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -922,55 +859,22 @@ pub mod peer_server {
             tonic::Response<super::ForwardKeepalivesResponse>,
             tonic::Status,
         >;
-        async fn poll(
+        async fn heartbeat(
             &self,
-            request: tonic::Request<super::PollRequest>,
-        ) -> std::result::Result<tonic::Response<super::PollResponse>, tonic::Status>;
-        async fn acks(
-            &self,
-            request: tonic::Request<super::AcksRequest>,
-        ) -> std::result::Result<tonic::Response<super::AcksResponse>, tonic::Status>;
-        async fn load(
-            &self,
-            request: tonic::Request<super::LoadRequest>,
-        ) -> std::result::Result<tonic::Response<super::LoadResponse>, tonic::Status>;
-        async fn alarms(
-            &self,
-            request: tonic::Request<super::AlarmsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlarmsResponse>, tonic::Status>;
-        async fn report_failure(
-            &self,
-            request: tonic::Request<super::ReportFailureRequest>,
+            request: tonic::Request<super::HeartbeatRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::ReportFailureResponse>,
+            tonic::Response<super::HeartbeatResponse>,
             tonic::Status,
         >;
-        async fn rollout_checkpoints(
+        async fn query(
             &self,
-            request: tonic::Request<super::RolloutCheckpointsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RolloutCheckpointsResponse>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::QueryRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueryResponse>, tonic::Status>;
         async fn identify(
             &self,
             request: tonic::Request<super::IdentifyRequest>,
         ) -> std::result::Result<
             tonic::Response<super::IdentifyResponse>,
-            tonic::Status,
-        >;
-        async fn replica_status(
-            &self,
-            request: tonic::Request<super::ReplicaStatusRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReplicaStatusResponse>,
-            tonic::Status,
-        >;
-        async fn list_own_clients(
-            &self,
-            request: tonic::Request<super::ListOwnClientsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListOwnClientsResponse>,
             tonic::Status,
         >;
     }
@@ -1188,23 +1092,23 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
-                "/trimtab.internal.v1.Peer/Poll" => {
+                "/trimtab.internal.v1.Peer/Heartbeat" => {
                     #[allow(non_camel_case_types)]
-                    struct PollSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::PollRequest>
-                    for PollSvc<T> {
-                        type Response = super::PollResponse;
+                    struct HeartbeatSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::HeartbeatRequest>
+                    for HeartbeatSvc<T> {
+                        type Response = super::HeartbeatResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::PollRequest>,
+                            request: tonic::Request<super::HeartbeatRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Peer>::poll(&inner, request).await
+                                <T as Peer>::heartbeat(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -1215,7 +1119,7 @@ pub mod peer_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = PollSvc(inner);
+                        let method = HeartbeatSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -1231,23 +1135,23 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
-                "/trimtab.internal.v1.Peer/Acks" => {
+                "/trimtab.internal.v1.Peer/Query" => {
                     #[allow(non_camel_case_types)]
-                    struct AcksSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::AcksRequest>
-                    for AcksSvc<T> {
-                        type Response = super::AcksResponse;
+                    struct QuerySvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::QueryRequest>
+                    for QuerySvc<T> {
+                        type Response = super::QueryResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::AcksRequest>,
+                            request: tonic::Request<super::QueryRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Peer>::acks(&inner, request).await
+                                <T as Peer>::query(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -1258,183 +1162,7 @@ pub mod peer_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = AcksSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/trimtab.internal.v1.Peer/Load" => {
-                    #[allow(non_camel_case_types)]
-                    struct LoadSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::LoadRequest>
-                    for LoadSvc<T> {
-                        type Response = super::LoadResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::LoadRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::load(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = LoadSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/trimtab.internal.v1.Peer/Alarms" => {
-                    #[allow(non_camel_case_types)]
-                    struct AlarmsSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::AlarmsRequest>
-                    for AlarmsSvc<T> {
-                        type Response = super::AlarmsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AlarmsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::alarms(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AlarmsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/trimtab.internal.v1.Peer/ReportFailure" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReportFailureSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::ReportFailureRequest>
-                    for ReportFailureSvc<T> {
-                        type Response = super::ReportFailureResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReportFailureRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::report_failure(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReportFailureSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/trimtab.internal.v1.Peer/RolloutCheckpoints" => {
-                    #[allow(non_camel_case_types)]
-                    struct RolloutCheckpointsSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::RolloutCheckpointsRequest>
-                    for RolloutCheckpointsSvc<T> {
-                        type Response = super::RolloutCheckpointsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RolloutCheckpointsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::rollout_checkpoints(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RolloutCheckpointsSvc(inner);
+                        let method = QuerySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -1478,96 +1206,6 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = IdentifySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/trimtab.internal.v1.Peer/ReplicaStatus" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReplicaStatusSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::ReplicaStatusRequest>
-                    for ReplicaStatusSvc<T> {
-                        type Response = super::ReplicaStatusResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReplicaStatusRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::replica_status(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReplicaStatusSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/trimtab.internal.v1.Peer/ListOwnClients" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListOwnClientsSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::ListOwnClientsRequest>
-                    for ListOwnClientsSvc<T> {
-                        type Response = super::ListOwnClientsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListOwnClientsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::list_own_clients(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListOwnClientsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

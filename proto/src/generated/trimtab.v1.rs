@@ -104,12 +104,9 @@ pub struct RoutePolicy {
     #[prost(uint32, tag = "4")]
     #[serde(serialize_with = "crate::json::null_if_empty")]
     pub subset_size: u32,
-    #[prost(message, optional, tag = "5")]
-    #[serde(rename = "warm_up_ms", serialize_with = "crate::json::milliseconds_or_zero")]
-    pub warm_up: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "6")]
     pub outliers: ::core::option::Option<OutlierPolicy>,
-    #[prost(message, optional, tag = "7")]
+    #[prost(message, optional, tag = "5")]
     #[serde(
         rename = "slow_start_ms",
         serialize_with = "crate::json::milliseconds_or_zero"
@@ -2146,6 +2143,7 @@ pub enum AlarmKind {
     DiskSlow = 48,
     EurekaBridgeFails = 51,
     WebhookFails = 55,
+    TaskFails = 56,
 }
 impl AlarmKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2200,6 +2198,7 @@ impl AlarmKind {
             Self::DiskSlow => "ALARM_KIND_DISK_SLOW",
             Self::EurekaBridgeFails => "ALARM_KIND_EUREKA_BRIDGE_FAILS",
             Self::WebhookFails => "ALARM_KIND_WEBHOOK_FAILS",
+            Self::TaskFails => "ALARM_KIND_TASK_FAILS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2251,6 +2250,7 @@ impl AlarmKind {
             "ALARM_KIND_DISK_SLOW" => Some(Self::DiskSlow),
             "ALARM_KIND_EUREKA_BRIDGE_FAILS" => Some(Self::EurekaBridgeFails),
             "ALARM_KIND_WEBHOOK_FAILS" => Some(Self::WebhookFails),
+            "ALARM_KIND_TASK_FAILS" => Some(Self::TaskFails),
             _ => None,
         }
     }

@@ -241,6 +241,7 @@ mod tests {
         Some(LoadResponse {
             process_id,
             services: services.collect(),
+            ..LoadResponse::default()
         })
     }
 

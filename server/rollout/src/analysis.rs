@@ -300,15 +300,12 @@ impl Analysis {
         let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64
             || shared.canary_calls == 0 && plan.if_no_data == IfNoData::Continue;
         shared.clock.advance(added, moment.elapsed, is_warm);
-        let service = moment.registry.service(&canary.service);
-        let route = service.and_then(|service| service.route());
         Context {
             rollout,
             canary,
             step,
             instances,
             ready,
-            policy: route.map(|route| route.policy).unwrap_or_default(),
             clock: shared.clock,
             elapsed: moment.elapsed,
             now_ms: moment.now_ms,

@@ -3,7 +3,6 @@
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit, SignalAnswer};
 use trimtab_registry::instance::Instance;
-use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::rollout::{Canary, Rollout};
 
 use crate::clock::Clock;
@@ -20,7 +19,6 @@ pub(crate) struct Context<'a> {
     /// The instances that are registered, and those of them that are ready.
     pub(crate) instances: Sides<Vec<&'a Instance>>,
     pub(crate) ready: Sides<Vec<&'a Instance>>,
-    pub(crate) policy: RoutePolicy,
     pub(crate) clock: Clock,
     /// All intervals of this step, also the silent ones.
     pub(crate) elapsed: u32,

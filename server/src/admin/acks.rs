@@ -116,7 +116,7 @@ impl Following {
         }
         loop {
             // A replica that is cut off would never see the acks of callers that have left it.
-            if self.last.is_some() && self.context.server_state.has_no_leader() {
+            if self.last.is_some() && self.context.server_state.is_cut_off() {
                 self.ended = true;
                 let words = "the replica has no leader; use another one";
                 return Some(Err(Status::unavailable(words)));

@@ -18,7 +18,7 @@ use crate::admin::principal::Principal;
 use crate::admin::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
 use crate::admin::{Admin, error_rate_guard, unsupported_settings};
 use crate::convert;
-use crate::raft::transport::requests::ASK_TIMEOUT;
+use crate::raft::transport::query::ASK_TIMEOUT;
 use crate::replica::errors::{from_invalid, unexpected_outcome, unless_forced};
 
 /// How long a shift waits for the load reported to other replicas.

@@ -5,12 +5,13 @@ use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 
 use futures_util::future::join_all;
-use trimtab_proto::internal::v1::ListOwnClientsResponse;
+use trimtab_proto::internal::v1::{ListOwnClientsRequest, ListOwnClientsResponse};
 use trimtab_proto::v1::{ConnectedClient, ListClientsRequest, ListClientsResponse};
 
 use crate::admin::Admin;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
+use crate::raft::transport::query::SHORT_TIMEOUT;
 use crate::replica::context::Context;
 
 /// Maximum number of clients of one replica.
@@ -105,7 +106,8 @@ fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> Con
 pub(super) async fn of_all(context: &Context, plain_text_only: bool) -> ListClientsResponse {
     let others = context.peers.ids();
     let asked = others.iter().map(|id| async move {
-        let answer = context.peers.list_own_clients(*id, plain_text_only).await;
+        let request = ListOwnClientsRequest { plain_text_only };
+        let answer = context.peers.ask(*id, SHORT_TIMEOUT, &request).await;
         answer.map_err(|_| *id)
     });
     let mut all = ListClientsResponse::default();

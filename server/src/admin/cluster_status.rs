@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use futures_util::future::join_all;
+use trimtab_proto::internal::v1::ReplicaStatusRequest;
 use trimtab_proto::v1::{Alarm, GetReplicaIdResponse, ReplicaRole, ReplicaStatus, StatusResponse};
 
 use crate::admin::Admin;
@@ -11,6 +12,7 @@ use crate::admin::alarms::{self, mass_expiry, replica};
 use crate::admin::{certificates, sources};
 use crate::convert;
 use crate::raft::status::{ConsensusStatus, Role};
+use crate::raft::transport::query::SHORT_TIMEOUT;
 use crate::replica::context::Context;
 
 impl Admin {
@@ -21,12 +23,16 @@ impl Admin {
         let consensus = context.handle.status().borrow().clone();
         let others = context.peers.ids();
         let asked = others.iter().map(|id| async move {
-            let (mut status, alarms) = match context.peers.replica_status(*id).await {
+            let (mut status, alarms) = match context
+                .peers
+                .ask(*id, SHORT_TIMEOUT, &ReplicaStatusRequest {})
+                .await
+            {
                 Ok(answer) => (answer.status.unwrap_or_default(), answer.alarms),
                 Err(error) => {
                     let unreachable = ReplicaStatus {
                         id: *id,
-                        error: match context.poller.failure_of(*id) {
+                        error: match failure_of(context, *id) {
                             Some(failure) => format!("{error}. Its last error: {failure}"),
                             None => error.to_string(),
                         },
@@ -142,7 +148,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         http_address: http_address.unwrap_or_default(),
         connections: context.connections.count() as u64,
         connections_max: context.connections_max as u64,
-        unanswered_by: context.poller.silent_members(),
+        unanswered_by: silent_members(context),
         audit_problem: context.audit.problem().unwrap_or_default(),
         certificates: certificates::status(context),
         accepts_plain_text: context.accepts_plain_text,
@@ -165,6 +171,22 @@ fn role(status: &ConsensusStatus, can_serve: bool) -> ReplicaRole {
         // Its Raft thread has not noticed the next leader.
         Role::Leader => ReplicaRole::Follower,
     }
+}
+
+/// The error with which a member has stopped, unless it has run since.
+fn failure_of(context: &Context, id: u64) -> Option<String> {
+    let failure = context.peers.table().borrow().get(&id)?.failure.clone();
+    failure.map(|failure| failure.error)
+}
+
+/// The members that have not answered a heartbeat for five seconds.
+fn silent_members(context: &Context) -> Vec<u64> {
+    const SILENT_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
+    let table = context.peers.table().borrow().clone();
+    let silent = table
+        .iter()
+        .filter(|(_, peer)| peer.answered_at.elapsed() >= SILENT_AFTER);
+    silent.map(|(id, _)| *id).collect()
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ use crate::admin::{Admin, callers_behind, health, unsupported_settings};
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
-use crate::raft::transport::requests::ASK_TIMEOUT;
+use crate::raft::transport::query::ASK_TIMEOUT;
 use crate::replica::errors::from_invalid;
 
 const STOCK_CALLERS_MAX: usize = 100;

@@ -21,7 +21,7 @@ use crate::admin::service_details::ServiceDetails;
 use crate::admin::stored_state::StoredState;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
-use crate::raft::transport::requests::ASK_TIMEOUT;
+use crate::raft::transport::query::ASK_TIMEOUT;
 
 type Tallies = BTreeMap<GroupName, Tally>;
 

@@ -210,7 +210,7 @@ async fn change(
             Ok(changed) => return Ok(changed),
             Err(error) => error,
         };
-        let may_pass = matches!(
+        let is_transient = matches!(
             error,
             ProposeError::Members(
                 ChangeError::LosesQuorum { .. }
@@ -218,7 +218,7 @@ async fn change(
                     | ChangeError::InProgress
             )
         );
-        if !may_pass || started.elapsed() >= RETRY_TIMEOUT {
+        if !is_transient || started.elapsed() >= RETRY_TIMEOUT {
             return Err(error.into());
         }
         sleep(RETRY_INTERVAL).await;

@@ -29,7 +29,6 @@ use crate::admin::error_rate_guard;
 use crate::admin::principal::Principal;
 use crate::callers::connected::DNS;
 use crate::convert;
-use crate::raft::transport::requests::Client;
 use crate::replica::context::Context;
 use crate::replica::errors::{from_invalid, from_rejection, unexpected_outcome};
 use crate::scrape::Endpoint;
@@ -278,17 +277,9 @@ impl Admin {
         if ids.is_empty() || leader == Some(context.id) {
             return Some(own_checkpoints(context, &ids));
         }
-        let cluster_id = context.handle.cluster_id();
-        let call = |mut client: Client| {
-            let ids = ids.clone();
-            async move {
-                client
-                    .rollout_checkpoints(RolloutCheckpointsRequest { cluster_id, ids })
-                    .await
-            }
-        };
-        let answer = timeout(ANSWER_TIMEOUT, context.peers.ask(leader?, call)).await;
-        Some(answer.ok()?.ok()?.checkpoints)
+        let request = RolloutCheckpointsRequest { ids };
+        let answer = context.peers.ask(leader?, ANSWER_TIMEOUT, &request).await;
+        Some(answer.ok()?.checkpoints)
     }
 
     async fn warn_of_dns_callers(&self, rollout: &mut v1::Rollout) {

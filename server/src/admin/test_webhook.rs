@@ -33,6 +33,7 @@ impl Admin {
                 "replica {replica_id} cannot deliver the test event: {error}"
             ))
         })?;
+        sender.forget_loss();
         Ok(TestWebhookResponse { replica_id })
     }
 }

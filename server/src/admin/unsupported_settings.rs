@@ -21,7 +21,6 @@ enum Setting {
     Balancing,
     PreferZone,
     Subset,
-    WarmUp,
     SlowStart,
     EjectAfter,
     MaxEjected,
@@ -57,11 +56,10 @@ fn warning(found: &UnsupportedSetting) -> String {
 }
 
 impl Setting {
-    const ALL: [Setting; 8] = [
+    const ALL: [Setting; 7] = [
         Setting::Balancing,
         Setting::PreferZone,
         Setting::Subset,
-        Setting::WarmUp,
         Setting::SlowStart,
         Setting::EjectAfter,
         Setting::MaxEjected,
@@ -73,7 +71,6 @@ impl Setting {
             Setting::Balancing => "balancing",
             Setting::PreferZone => "prefer-zone",
             Setting::Subset => "subset",
-            Setting::WarmUp => "warm-up",
             Setting::SlowStart => "slow-start",
             Setting::EjectAfter => "eject-after",
             Setting::MaxEjected => "max-ejected",
@@ -87,7 +84,6 @@ impl Setting {
             Setting::Balancing => old.balancing != new.balancing,
             Setting::PreferZone => old.prefer_zone != new.prefer_zone,
             Setting::Subset => old.subset_size != new.subset_size,
-            Setting::WarmUp => old.warm_up != new.warm_up,
             Setting::SlowStart => old.slow_start != new.slow_start,
             Setting::EjectAfter | Setting::MaxEjected => old.outliers != new.outliers,
             Setting::Rules => before.rules != after.rules,
@@ -101,7 +97,6 @@ impl Setting {
             Setting::Balancing => policy.balancing != Balancing::RoundRobin,
             Setting::PreferZone => policy.prefer_zone,
             Setting::Subset => policy.subset_size.get() > 0,
-            Setting::WarmUp => policy.warm_up.as_millis() > 0,
             Setting::SlowStart => policy.slow_start.as_millis() > 0,
             Setting::EjectAfter | Setting::MaxEjected => !policy.outliers.disabled,
             Setting::Rules => !route.rules.is_empty(),
@@ -121,7 +116,7 @@ impl Setting {
             // The zone of a caller without an id is not known.
             (Setting::PreferZone, _) => (caller.zone.is_empty() && !caller.caller_id.is_empty())
                 .then_some("no zone is set, so calls go to all zones"),
-            (_, Family::Crate) | (Setting::WarmUp | Setting::SlowStart | Setting::Rules, _) => None,
+            (_, Family::Crate) | (Setting::SlowStart | Setting::Rules, _) => None,
             (Setting::Balancing, _) if route.policy.balancing == Balancing::LeastLoaded => {
                 let reason = "no least-request balancer, so instances are used in turn";
                 unless(Feature::LeastRequest, reason)
@@ -202,7 +197,7 @@ mod tests {
         let route = route(RoutePolicy {
             prefer_zone: true,
             subset_size: SubsetSize::new("subset", 5).expect("valid"),
-            warm_up: Span::from_millis("warm_up", 1_000).expect("valid"),
+            slow_start: Span::from_millis("slow_start", 1_000).expect("valid"),
             ..RoutePolicy::default()
         });
         for (kind, zone, expected) in [
@@ -214,7 +209,7 @@ mod tests {
             (
                 "DNS",
                 "",
-                "balancing prefer-zone subset warm-up eject-after",
+                "balancing prefer-zone subset slow-start eject-after",
             ),
         ] {
             let found = list(&route, &[&caller(kind, zone)]).into_iter();

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::callers::callers_file;
-use crate::raft::storage::private_files::replace_file;
+use crate::raft::storage::private_files::{replace_file, sync_directory};
 use crate::raft::storage::recovery::files_in;
 
 /// Addresses of the members that a replica without data must return to. A later start without
@@ -43,6 +43,7 @@ impl MarkerFiles {
             let moved = fs::rename(self.directory.join(&name), kept.join(&name));
             unless_missing(moved)?;
         }
+        sync_directory(&kept)?;
         tracing::info!(path = %kept.display(), "kept the data of the abandoned cluster");
         self.remove(NEW)
     }
@@ -103,7 +104,10 @@ impl MarkerFiles {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        unless_missing(fs::remove_file(self.directory.join(name)))
+        match fs::remove_file(self.directory.join(name)) {
+            Ok(()) => sync_directory(&self.directory),
+            failed => unless_missing(failed),
+        }
     }
 }
 

@@ -8,6 +8,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use trimtab_proto::internal::v1::IdentifyResponse;
 
+use crate::raft::handle::Handle;
+use crate::raft::health::Health;
 use crate::raft::removal::{RemovalConfirmations, RemovalNotice};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::{Peers, identify_at};
@@ -23,11 +25,11 @@ const REMOVED_ASK_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// A removed replica gets no more Raft messages, so it must ask.
 pub(crate) async fn find_out(context: Context) {
-    let (handle, mut no_leader) = (&context.handle, context.no_leader.clone());
+    let handle = &context.handle;
     let mut status = handle.status();
     let started = Instant::now();
     let mut removal = RemovalConfirmations::default();
-    while has_reason_to_ask(&mut status, &mut no_leader).await {
+    while has_reason_to_ask(&mut status, handle).await {
         for answer in ask_all(&context.peers, &removal).await {
             if answer.removed && answer.cluster_id == handle.cluster_id() {
                 removal.add(notice(answer), started.elapsed());
@@ -46,20 +48,11 @@ pub(crate) async fn find_out(context: Context) {
 }
 
 /// Waits until there is a reason to ask. False when the replica stops.
-async fn has_reason_to_ask(
-    status: &mut watch::Receiver<ConsensusStatus>,
-    no_leader: &mut watch::Receiver<bool>,
-) -> bool {
+async fn has_reason_to_ask(status: &mut watch::Receiver<ConsensusStatus>, handle: &Handle) -> bool {
     let removed = async { status.wait_for(|status| status.removed).await.is_ok() };
-    let has_no_leader = async {
-        no_leader
-            .wait_for(|is_leaderless| *is_leaderless)
-            .await
-            .is_ok()
-    };
     tokio::select! {
         is_so = removed => is_so,
-        is_so = has_no_leader => is_so,
+        () = handle.wait_for_health(Health::is_cut_off) => true,
     }
 }
 

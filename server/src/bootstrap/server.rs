@@ -13,12 +13,9 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::internal::v1::peer_server::{Peer, PeerServer};
 use trimtab_proto::internal::v1::{
-    AcksRequest, AcksResponse, AlarmsRequest, AlarmsResponse, ForwardKeepalivesRequest,
-    ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
-    InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
-    LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse, ReportFailureRequest, ReportFailureResponse, RolloutCheckpointsRequest,
-    RolloutCheckpointsResponse,
+    ForwardKeepalivesRequest, ForwardKeepalivesResponse, HeartbeatRequest, HeartbeatResponse,
+    IdentifyRequest, IdentifyResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    QueryRequest, QueryResponse, RaftRequest, RaftResponse,
 };
 
 use crate::api::grpc::health::HealthService;
@@ -170,47 +167,14 @@ impl Peer for BootstrapPeer {
         Err(not_yet(&self.waiting_for))
     }
 
-    async fn poll(&self, _: Request<PollRequest>) -> Result<Response<PollResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
-    }
-
-    async fn acks(&self, _: Request<AcksRequest>) -> Result<Response<AcksResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
-    }
-
-    async fn load(&self, _: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
-    }
-
-    async fn rollout_checkpoints(
+    async fn heartbeat(
         &self,
-        _: Request<RolloutCheckpointsRequest>,
-    ) -> Result<Response<RolloutCheckpointsResponse>, Status> {
+        _: Request<HeartbeatRequest>,
+    ) -> Result<Response<HeartbeatResponse>, Status> {
         Err(not_yet(&self.waiting_for))
     }
 
-    async fn report_failure(
-        &self,
-        _: Request<ReportFailureRequest>,
-    ) -> Result<Response<ReportFailureResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
-    }
-
-    async fn alarms(&self, _: Request<AlarmsRequest>) -> Result<Response<AlarmsResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
-    }
-
-    async fn list_own_clients(
-        &self,
-        _: Request<ListOwnClientsRequest>,
-    ) -> Result<Response<ListOwnClientsResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
-    }
-
-    async fn replica_status(
-        &self,
-        _: Request<ReplicaStatusRequest>,
-    ) -> Result<Response<ReplicaStatusResponse>, Status> {
+    async fn query(&self, _: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
         Err(not_yet(&self.waiting_for))
     }
 }

@@ -16,7 +16,7 @@ use crate::callers::poller::Poller;
 use crate::callers::wait_after_loss::Loss;
 use crate::long_work;
 use crate::raft::transport::Peers;
-use crate::raft::transport::requests::{ASK_TIMEOUT, Client};
+use crate::raft::transport::query::ASK_TIMEOUT;
 use crate::views::encoded_view::ack_after;
 
 /// Time that a replica with few callers waits for their acks before it answers with the current
@@ -77,15 +77,11 @@ impl AckCollector {
 
     /// The sums of [`Callers::dependencies`] at the replicas that answer.
     pub async fn dependencies(&self, service: &ServiceName) -> Vec<Dependency> {
-        let call = |mut client: Client| {
-            let request = AcksRequest {
-                cluster_id: self.peers.own().cluster_id,
-                dependencies_of: service.to_string(),
-                ..AcksRequest::default()
-            };
-            async move { client.acks(request).await }
+        let request = AcksRequest {
+            dependencies_of: service.to_string(),
+            ..AcksRequest::default()
         };
-        let answers = self.peers.ask_all(ASK_TIMEOUT, call).await;
+        let answers = self.peers.ask_all(ASK_TIMEOUT, &request).await;
         let answers = answers.into_iter().filter_map(|(_, answer)| answer);
         let mut sums = BTreeMap::<_, u32>::new();
         for one in answers
@@ -116,18 +112,13 @@ impl AckCollector {
         route_revisions: Vec<u64>,
     ) -> Vec<(u64, Option<AcksResponse>)> {
         let request = AcksRequest {
-            cluster_id: self.peers.own().cluster_id,
             services: services.iter().map(ToString::to_string).collect(),
             when_confirmed,
             route_revisions,
             ..AcksRequest::default()
         };
-        let call = |mut client: Client| {
-            let request = request.clone();
-            async move { client.acks(request).await }
-        };
         let mut removed = self.poller.running_peers();
-        let mut answers = self.peers.ask_all(ASK_TIMEOUT, call).await;
+        let mut answers = self.peers.ask_all(ASK_TIMEOUT, &request).await;
         // A removed replica is not asked, and only the next poll records its callers as lost.
         removed.retain(|replica| answers.iter().all(|(asked, _)| asked != replica));
         answers.extend(removed.into_iter().map(|replica| (replica, None)));

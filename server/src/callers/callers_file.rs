@@ -69,7 +69,11 @@ mod tests {
             ..Loss::default()
         };
         let catalog = ServiceName::parse("catalog").expect("valid");
-        loss.expected.update(&catalog, &"shop".into(), |_| 3);
+        loss.expected.update(
+            &catalog,
+            &crate::callers::counts::Origin::Xds("shop".into()),
+            |_| 3,
+        );
         let losses = [loss];
         write(directory.path(), &losses);
         assert_eq!(read(directory.path()), losses);

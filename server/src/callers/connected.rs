@@ -220,7 +220,7 @@ impl Callers {
         host: IpAddr,
     ) -> ConnectionId {
         self.open(Caller {
-            origin: format!("{name} ({kind}) at {host}").into(),
+            origin: Origin::Xds(format!("{name} ({kind}) at {host}").into()),
             ..Caller::new(caller_id, 0, name, kind)
         })
     }

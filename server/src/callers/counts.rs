@@ -4,14 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use trimtab_proto::internal::v1::OriginCounts;
+use trimtab_proto::internal::v1::{CallerKind, OriginCounts};
 use trimtab_registry::name::ServiceName;
 
 /// What stays the same when a caller reconnects.
-///
-/// For xDS callers these are the node id, the program and the host. Several processes can share
-/// them. Eureka callers have one origin for all. All other callers have the empty origin.
-pub type Origin = Arc<str>;
+#[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Origin {
+    /// The client crate. The DNS resolvers of a replica count as one such caller.
+    #[default]
+    Crate,
+    /// With the node id, the program and the host. Several processes can share them.
+    Xds(Arc<str>),
+    Eureka,
+}
 
 /// Numbers of open streams. A clone shares its memory.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -55,7 +60,8 @@ impl CallerCounts {
     }
 
     pub fn has_xds_callers(&self) -> bool {
-        self.iter().any(|(_, origin, _)| !origin.is_empty())
+        self.iter()
+            .any(|(_, origin, _)| matches!(origin, Origin::Xds(_)))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&ServiceName, &Origin, u32)> {
@@ -69,9 +75,17 @@ impl CallerCounts {
             let services = origins.entry(origin).or_default();
             services.insert(service.to_string(), count);
         }
-        let message = |(origin, services): (&Origin, _)| OriginCounts {
-            origin: origin.to_string(),
-            services,
+        let message = |(origin, services): (&Origin, _)| {
+            let (kind, name) = match origin {
+                Origin::Crate => (CallerKind::Crate, ""),
+                Origin::Xds(name) => (CallerKind::Xds, &**name),
+                Origin::Eureka => (CallerKind::Eureka, ""),
+            };
+            OriginCounts {
+                kind: kind.into(),
+                name: name.to_owned(),
+                services,
+            }
         };
         origins.into_iter().map(message).collect()
     }
@@ -80,7 +94,11 @@ impl CallerCounts {
     pub fn from_messages(messages: Vec<OriginCounts>) -> CallerCounts {
         let mut counts = CallerCounts::default();
         for message in messages {
-            let origin = Origin::from(message.origin);
+            let origin = match message.kind() {
+                CallerKind::Crate => Origin::Crate,
+                CallerKind::Xds | CallerKind::Unspecified => Origin::Xds(message.name.into()),
+                CallerKind::Eureka => Origin::Eureka,
+            };
             for (service, count) in message.services {
                 if let Ok(service) = ServiceName::parse(&service) {
                     counts.update(&service, &origin, |_| count);

@@ -77,7 +77,9 @@ impl EurekaCallers {
         } else if !fetch.has_cookie {
             return self.cookieless.record(now, id, fetch);
         }
-        if let Some((at, first)) = self.cookieless.take(now, &id) {
+        if !self.callers.contains_key(&id)
+            && let Some((at, first)) = self.cookieless.take(now, &id)
+        {
             self.callers.insert(id.clone(), Caller::new(at, first));
         }
         self.callers

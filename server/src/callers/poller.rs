@@ -1,14 +1,13 @@
-//! Polls all replicas each second for their numbers of callers, to notice when callers are lost.
+//! Follows the numbers of callers at all replicas, to notice when callers are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval};
-use trimtab_proto::internal::v1::{PollRequest, PollResponse, ReportFailureRequest};
+use tokio::time::Instant;
+use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
 
 use crate::callers::connected::{Callers, Protocol};
 use crate::callers::counts::CallerCounts;
@@ -16,13 +15,8 @@ use crate::callers::lost_callers::{Answer, LostCallers};
 use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
-use crate::raft::transport::error::PeerError;
-use crate::raft::transport::requests::{ASK_TIMEOUT, Client};
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A member that has not answered for this time is silent.
-const SILENT_AFTER: Duration = Duration::from_secs(5);
+use crate::raft::transport::heartbeat::{HEARTBEAT_INTERVAL, Reach};
+use crate::tasks::ticks;
 
 #[derive(Debug)]
 pub struct Poller {
@@ -33,20 +27,11 @@ pub struct Poller {
     peers: Peers,
     status: watch::Receiver<ConsensusStatus>,
     lost: Mutex<LostCallers>,
-    contacts: Mutex<BTreeMap<u64, Contact>>,
-    /// The errors with which other members have stopped.
-    failures: Mutex<BTreeMap<u64, ReportFailureRequest>>,
 }
 
-/// The last answer of another replica.
-#[derive(Clone, Debug, Default)]
-struct Contact {
-    /// At first the time when the replica became known.
-    answered: Duration,
-    run: u64,
-    version: u64,
-    counts: CallerCounts,
-}
+/// The counts of each other replica, with their run and version. They are parsed only when those
+/// change.
+type ParsedCounts = BTreeMap<u64, ((u64, u64), CallerCounts)>;
 
 impl Poller {
     pub fn new(
@@ -63,29 +48,17 @@ impl Poller {
             peers,
             status,
             lost: Mutex::new(lost),
-            contacts: Mutex::default(),
-            failures: Mutex::default(),
         }
     }
 
     /// Runs until it is cancelled. After a restore, callers cannot connect before `settles_at`.
     pub async fn run(self: Arc<Poller>, settles_at: Option<Instant>) {
-        let mut ticks = interval(POLL_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut ticks, mut parsed) = (ticks(HEARTBEAT_INTERVAL), ParsedCounts::new());
         loop {
             ticks.tick().await;
-            let others = self.peers.ids();
-            self.contacts.lock().retain(|id, _| others.contains(id));
-            self.failures.lock().retain(|id, _| others.contains(id));
-            let polled = join_all(others.iter().map(|id| self.poll(*id))).await;
-            let (run, (_, counts)) = (self.run, self.callers.counts());
-            let own = (self.peers.own().id, Answer::Running { run, counts });
-            let mut answers = BTreeMap::from([own]);
-            let mut quorum = BTreeSet::from_iter(self.quorum());
-            for (id, (answer, its_quorum)) in others.into_iter().zip(polled) {
-                answers.insert(id, answer);
-                quorum.extend(its_quorum);
-            }
+            let Some((answers, mut quorum)) = self.answers(&mut parsed) else {
+                continue;
+            };
             if settles_at.is_some_and(|at| Instant::now() < at) {
                 quorum.clear();
             }
@@ -93,48 +66,46 @@ impl Poller {
         }
     }
 
-    /// The answer of another replica, and the quorum that it knows.
-    async fn poll(&self, id: u64) -> (Answer, Vec<u64>) {
-        let first = Contact {
-            answered: self.now(),
-            ..Contact::default()
-        };
-        let mut contact = self.contacts.lock().entry(id).or_insert(first).clone();
-        let request = PollRequest {
-            cluster_id: self.peers.own().cluster_id,
-            known_run: contact.run,
-            known_version: contact.version,
-        };
-        let call = move |mut client: Client| async move { client.poll(request).await };
-        let response = match self.peers.ask(id, call).await {
-            Ok(response) => response,
-            Err(PeerError::NotSent { .. }) if self.peers.has_process_ended(id).await => {
-                return (Answer::Stopped, Vec::new());
+    /// The state of all members, and the quorum that they know. `None` while the first heartbeat to
+    /// a member is on its way.
+    fn answers(&self, parsed: &mut ParsedCounts) -> Option<(BTreeMap<u64, Answer>, BTreeSet<u64>)> {
+        let (table, others) = (self.peers.table().borrow().clone(), self.peers.ids());
+        parsed.retain(|id, _| others.contains(id));
+        let (run, (_, counts)) = (self.run, self.callers.counts());
+        let mut answers = BTreeMap::from([(self.peers.own().id, Answer::Running { run, counts })]);
+        let mut quorum = BTreeSet::from_iter(self.quorum());
+        for id in others {
+            let peer = table.get(&id)?;
+            let last = &peer.last;
+            if peer.reach == Reach::Answered {
+                quorum.extend(&last.quorum);
             }
-            Err(_) => return (Answer::Silent, Vec::new()),
-        };
-        if (response.run, response.version) != (contact.run, contact.version) {
-            contact.counts = CallerCounts::from_messages(response.counts);
-            (contact.run, contact.version) = (response.run, response.version);
+            let answer = match peer.reach {
+                Reach::Silent => Answer::Silent,
+                Reach::Ended => Answer::Stopped,
+                Reach::Answered if last.is_stopping => Answer::Stopped,
+                Reach::Answered => {
+                    let (version, counts) = parsed.entry(id).or_default();
+                    if *version != (last.run, last.version) {
+                        *version = (last.run, last.version);
+                        *counts = CallerCounts::from_messages(last.counts.clone());
+                    }
+                    Answer::Running {
+                        run: last.run,
+                        counts: counts.clone(),
+                    }
+                }
+            };
+            answers.insert(id, answer);
         }
-        contact.answered = self.now();
-        self.failures
-            .lock()
-            .retain(|failed, failure| *failed != id || failure.run == response.run);
-        let (run, counts) = (contact.run, contact.counts.clone());
-        self.contacts.lock().insert(id, contact);
-        if response.is_stopping {
-            (Answer::Stopped, response.quorum)
-        } else {
-            (Answer::Running { run, counts }, response.quorum)
-        }
+        Some((answers, quorum))
     }
 
-    /// Answers the poll of another replica.
-    pub fn answer(&self, request: &PollRequest, is_stopping: bool) -> PollResponse {
+    /// The fields of the answer to a heartbeat that are about callers.
+    pub fn answer(&self, request: &HeartbeatRequest) -> HeartbeatResponse {
         let (version, counts) = self.callers.counts();
         let is_known = (request.known_run, request.known_version) == (self.run, version);
-        PollResponse {
+        HeartbeatResponse {
             run: self.run,
             version,
             counts: if is_known {
@@ -143,42 +114,21 @@ impl Poller {
                 counts.to_messages()
             },
             quorum: self.quorum(),
-            is_stopping,
+            ..HeartbeatResponse::default()
         }
     }
 
-    /// Tells the other members why this replica stops. They cannot ask afterwards.
+    /// Tells the other members why this run of the replica stops.
     pub async fn report_failure(&self, error: String) {
-        let own = self.peers.own();
-        let request = &ReportFailureRequest {
-            cluster_id: own.cluster_id,
-            from_replica: own.id,
-            run: self.run,
-            error,
-        };
-        let call = |mut client: Client| async move { client.report_failure(request.clone()).await };
-        self.peers.ask_all(ASK_TIMEOUT, call).await;
+        self.peers
+            .report_failure(Failure {
+                run: self.run,
+                error,
+            })
+            .await;
     }
 
-    pub fn record_failure(&self, failure: ReportFailureRequest) {
-        self.failures.lock().insert(failure.from_replica, failure);
-    }
-
-    /// The error with which a member stopped, unless it has run since.
-    pub fn failure_of(&self, id: u64) -> Option<String> {
-        Some(self.failures.lock().get(&id)?.error.clone())
-    }
-
-    /// Members that did not answer for `SILENT_AFTER`.
-    pub fn silent_members(&self) -> Vec<u64> {
-        let mut members = self.peers.ids();
-        let contacts = self.contacts.lock();
-        let is_silent = |contact: &Contact| self.now() >= contact.answered + SILENT_AFTER;
-        members.retain(|id| contacts.get(id).is_some_and(is_silent));
-        members
-    }
-
-    /// The other replicas that answered the last poll.
+    /// The other replicas that answered the last heartbeat.
     pub fn running_peers(&self) -> Vec<u64> {
         self.lost().running_peers()
     }

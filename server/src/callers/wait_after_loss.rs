@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1;
 use trimtab_registry::printable::quoted;
 
@@ -97,10 +96,15 @@ impl Loss {
     }
 
     fn time_left(&self, origin: &Origin) -> Duration {
-        if origin.is_empty() {
-            self.uncounted_for()
-        } else {
-            self.counted_for()
+        match origin {
+            Origin::Crate => self.uncounted_for(),
+            Origin::Xds(_) => self.counted_for(),
+            Origin::Eureka => match self.cause {
+                Cause::Hung | Cause::Stopped | Cause::Unspecified => {
+                    EUREKA_RETURNS_WITHIN.saturating_sub(self.age)
+                }
+                Cause::XdsPortClosed | Cause::Shed | Cause::ShedXds => Duration::ZERO,
+            },
         }
     }
 
@@ -110,15 +114,12 @@ impl Loss {
         let may_stand_in =
             returned == Returned::ByTime && self.expected.has_xds_callers() && !self.is_over();
         let waits_for_xds = may_stand_in || absent.has_xds_callers();
-        let waits_for_eureka = matches!(self.cause, Cause::Stopped | Cause::Hung)
-            && self
-                .expected
-                .iter()
-                .any(|(_, origin, _)| &**origin == CALLER_KIND);
+        let waits_for_eureka = !self.time_left(&Origin::Eureka).is_zero()
+            && (self.expected.iter()).any(|(_, origin, _)| *origin == Origin::Eureka);
         let left = if waits_for_xds {
             self.counted_for()
         } else if waits_for_eureka {
-            EUREKA_RETURNS_WITHIN.saturating_sub(self.age)
+            self.time_left(&Origin::Eureka)
         } else {
             self.uncounted_for()
         };
@@ -159,12 +160,10 @@ fn named(callers: &CallerCounts) -> Option<String> {
     for (_, origin, count) in callers.iter() {
         *origins.entry(origin).or_default() += u64::from(count);
     }
-    let name = |(origin, count): (&&Origin, &u64)| {
-        if origin.is_empty() {
-            format!("{count} × client crate")
-        } else {
-            format!("{count} × {}", quoted(origin))
-        }
+    let name = |(origin, count): (&&Origin, &u64)| match origin {
+        Origin::Crate => format!("{count} × client crate"),
+        Origin::Xds(name) => format!("{count} × {}", quoted(name)),
+        Origin::Eureka => format!("{count} × Eureka"),
     };
     let mut named: Vec<String> = origins.iter().take(NAMED_MAX).map(name).collect();
     if origins.len() > NAMED_MAX {

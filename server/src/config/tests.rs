@@ -206,3 +206,22 @@ fn election_timeout_is_between_its_default_and_ten_seconds() {
     assert!(refusal(with("499ms")).contains("at least 500ms"));
     assert!(refusal(with("11s")).contains("at most 10s"));
 }
+
+#[test]
+fn open_eureka_port_lets_other_machines_register_instances() {
+    let main = "127.0.0.1:7070".parse().unwrap();
+    for (eureka, is_local) in [
+        (None, true),
+        (Some("127.0.0.1:8761"), true),
+        (Some("0.0.0.0:8761"), false),
+    ] {
+        let eureka = eureka.map(|address| address.parse().unwrap());
+        let listeners = Listeners {
+            eureka,
+            xds: None,
+            dns: None,
+            http: None,
+        };
+        assert_eq!(listeners.has_only_local_instances(main), is_local);
+    }
+}

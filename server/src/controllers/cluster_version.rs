@@ -2,34 +2,27 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::command::Command;
 
 use crate::raft::handle::Handle;
 use crate::raft::transport::Peers;
+use crate::tasks::ticks;
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the cluster has the version that this release supports.
-pub(crate) async fn raise(handle: Handle, peers: Peers) {
-    let mut ticks = interval(LOOK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+pub(crate) async fn raise(handle: &Handle, peers: &Peers) {
+    let mut ticks = ticks(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
         let current = handle.registry().cluster_version();
         if current >= SUPPORTED {
             return;
         }
-        if !handle.status().borrow().is_leader() {
-            continue;
-        }
-        let Some(version) = supported_by_all(&handle, &peers).await else {
-            continue;
-        };
-        if version > current {
+        if let Some(version) = supported_by_all(handle, peers).filter(|version| *version > current)
+        {
             match handle.propose(Command::SetClusterVersion(version)).await {
                 Ok(_) => info!(version, "cluster version raised"),
                 Err(error) => warn!(version, %error, "cluster version not raised"),
@@ -38,16 +31,14 @@ pub(crate) async fn raise(handle: Handle, peers: Peers) {
     }
 }
 
-/// The highest cluster version that all members support. `None` if one of them
-/// does not answer.
-async fn supported_by_all(handle: &Handle, peers: &Peers) -> Option<u32> {
+/// The highest cluster version that all members support. `None` if one of them does not answer.
+fn supported_by_all(handle: &Handle, peers: &Peers) -> Option<u32> {
     let members = handle.status().borrow().members.clone();
-    let own = peers.own().id;
+    let table = peers.table().borrow().clone();
     let others = members.membership.iter().map(|(id, _)| id);
-    let answers = others.filter(|id| *id != own).map(|id| peers.identify(id));
-    let answers = join_all(answers).await;
-    let versions = answers
-        .into_iter()
-        .map(|answer| answer.ok().map(|answer| answer.cluster_version));
+    let versions = others.filter(|id| *id != peers.own().id).map(|id| {
+        let peer = table.get(&id).filter(|peer| peer.is_answering())?;
+        Some(peer.last.cluster_version)
+    });
     versions.chain([Some(SUPPORTED)]).min().flatten()
 }

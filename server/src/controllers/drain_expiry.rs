@@ -7,13 +7,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 use tracing::{debug, info};
 use trimtab_registry::command::Command;
 use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::state::Registry;
 
 use crate::replica::context::Context;
+use crate::tasks::ticks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,8 +25,7 @@ pub(crate) async fn run(context: Context) {
         return;
     }
     let started = Instant::now();
-    let mut ticks = interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticks(CHECK_INTERVAL);
     let mut ends = DrainEnds::at_start(&context.handle.registry(), context.now_ms());
     loop {
         ticks.tick().await;

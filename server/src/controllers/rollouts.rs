@@ -6,9 +6,10 @@ mod prometheus;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::timeout;
 use tonic::Status;
 use tracing::{debug, info};
 use trimtab_load::scrape::Scrape;
@@ -27,6 +28,7 @@ use self::prometheus::Prometheus;
 use crate::admin::Admin;
 use crate::admin::principal::Principal;
 use crate::replica::context::Context;
+use crate::tasks::{joined, ticks};
 
 /// How long a replica has to answer a poll. Shorter than a tick, so that intervals keep their
 /// length.
@@ -35,16 +37,27 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(800);
 /// The scrapes in progress. Each ends with its time and its result.
 type Scrapes = JoinSet<(ScrapeTarget, Duration, Result<Scrape, ScrapeError>)>;
 
-/// Runs until it is cancelled.
-pub(crate) async fn run(context: Context, admin: Admin) {
-    let mut ticks = interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+/// Removes the analysis when the term ends, and also after a panic, which may have left it half
+/// updated. The next one begins at the last checkpoints, as that of a new leader does.
+struct EndAnalysis(Arc<Mutex<Option<Controller>>>);
+
+impl Drop for EndAnalysis {
+    fn drop(&mut self) {
+        *self.0.lock() = None;
+    }
+}
+
+/// Runs for one term of this replica as the leader.
+pub(crate) async fn run(context: Context, admin: Admin, term: u64) {
+    *context.rollouts.lock() = Some(Controller::new(term));
+    let _end = EndAnalysis(Arc::clone(&context.rollouts));
+    let mut ticks = ticks(TICK);
     // Tasks of their own, so that a slow commit or teardown does not delay the analysis.
     let (mut tasks, mut scrapes) = (JoinSet::new(), Scrapes::new());
     let prometheus = Arc::new(Prometheus::new(context.prometheus.url.clone()));
     loop {
         ticks.tick().await;
-        while tasks.try_join_next().is_some() {}
+        while tasks.try_join_next().map(joined).is_some() {}
         for target in due_queries(&context) {
             let (prometheus, controller) = (Arc::clone(&prometheus), Arc::clone(&context.rollouts));
             tasks.spawn(async move {
@@ -54,7 +67,7 @@ pub(crate) async fn run(context: Context, admin: Admin) {
                 }
             });
         }
-        for decision in tick(&context, &admin, &mut scrapes).await {
+        for decision in tick(&context, &admin, term, &mut scrapes).await {
             let context = context.clone();
             match decision {
                 Decision::Move(command) => tasks.spawn(propose(context, command)),
@@ -71,26 +84,11 @@ pub(crate) async fn run(context: Context, admin: Admin) {
     }
 }
 
-async fn tick(context: &Context, admin: &Admin, scrapes: &mut Scrapes) -> Vec<Decision> {
-    let term = {
-        let status = context.handle.status();
-        let status = status.borrow();
-        status.leads_up_to_date.then_some(status.term)
-    };
+async fn tick(context: &Context, admin: &Admin, term: u64, scrapes: &mut Scrapes) -> Vec<Decision> {
     let registry = context.handle.registry();
-    let services = {
-        let mut controller = context.rollouts.lock();
-        if controller
-            .take_if(|controller| Some(controller.term()) != term)
-            .is_some()
-        {
-            *scrapes = Scrapes::new();
-        }
-        let Some(term) = term else {
-            return Vec::new();
-        };
-        let controller = controller.get_or_insert_with(|| Controller::new(term));
-        controller.tick(&registry, &admin.history_of_calls())
+    let services = match context.rollouts.lock().as_mut() {
+        Some(controller) => controller.tick(&registry, &admin.history_of_calls()),
+        None => return Vec::new(),
     };
     if registry.rollouts().open().len() == 0 {
         return Vec::new();
@@ -100,10 +98,13 @@ async fn tick(context: &Context, admin: &Admin, scrapes: &mut Scrapes) -> Vec<De
         with_eureka_callers_behind(context, &registry, &services)
     );
     let (controller, now_ms) = (Arc::clone(&context.rollouts), context.now_ms());
-    let scraped = Vec::from_iter(std::iter::from_fn(|| scrapes.try_join_next()).flatten());
+    let scraped = Vec::from_iter(std::iter::from_fn(|| scrapes.try_join_next()).filter_map(joined));
     let judge = move || {
         let mut controller = controller.lock();
-        let controller = controller.as_mut()?;
+        // This thread cannot be cancelled, so it may run when the next term has begun.
+        let controller = controller
+            .as_mut()
+            .filter(|controller| controller.term() == term)?;
         controller.await_callers(&registry, &behind);
         for (target, at, result) in scraped {
             controller.add_scrape(&target, at, result);
@@ -113,9 +114,7 @@ async fn tick(context: &Context, admin: &Admin, scrapes: &mut Scrapes) -> Vec<De
             controller.judge(&registry, &poll, now_ms),
         ))
     };
-    let (mut targets, decisions) = spawn_blocking(judge)
-        .await
-        .ok()
+    let (mut targets, decisions) = joined(spawn_blocking(judge).await)
         .flatten()
         .unwrap_or_default();
     // If scrapes must be skipped, they are not always those of the same instances.

@@ -9,13 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 use tracing::{debug, warn};
+use trimtab_client_core::backoff::Backoff;
 use trimtab_registry::command::Command;
 
 use self::event::{Alarms, Event};
 use crate::admin::Admin;
 use crate::replica::context::Context;
+use crate::tasks::{joined, ticks};
 use crate::webhook_sender::Sender;
 
 const TICK: Duration = Duration::from_millis(500);
@@ -33,7 +35,6 @@ const QUEUED_MAX: usize = 8;
 /// The deliveries of one term. Dropping it ends them.
 #[derive(Default)]
 struct Deliveries {
-    term: Option<u64>,
     alarms: Alarms,
     /// The events of alarms that wait, by subject. Those of rollouts wait in the registry.
     queued: BTreeMap<String, VecDeque<Event>>,
@@ -42,31 +43,15 @@ struct Deliveries {
     busy: BTreeSet<String>,
 }
 
-/// Runs until it is cancelled.
-pub(crate) async fn run(context: Context, admin: Admin) {
-    let Some(sender) = context.webhook.clone() else {
+/// Runs for one term of this replica as the leader.
+pub(crate) async fn run(context: &Context, admin: &Admin) {
+    let Some(sender) = &context.webhook else {
         return;
     };
-    let mut ticks = interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut deliveries = Deliveries::default();
+    let (mut ticks, mut deliveries) = (ticks(TICK), Deliveries::default());
     loop {
         ticks.tick().await;
-        let term = {
-            let status = context.handle.status();
-            let status = status.borrow();
-            status.leads_up_to_date.then_some(status.term)
-        };
-        if deliveries.term != term {
-            deliveries = Deliveries {
-                term,
-                ..Deliveries::default()
-            };
-        }
-        if term.is_none() {
-            continue;
-        }
-        for event in deliveries.next_events(&context, &admin) {
+        for event in deliveries.next_events(context, admin) {
             deliveries.busy.insert(event.subject.clone());
             deliveries
                 .tasks
@@ -78,7 +63,7 @@ pub(crate) async fn run(context: Context, admin: Admin) {
 impl Deliveries {
     /// The oldest event of each subject that has no delivery running.
     fn next_events(&mut self, context: &Context, admin: &Admin) -> Vec<Event> {
-        while let Some(Ok(subject)) = self.tasks.try_join_next() {
+        while let Some(subject) = self.tasks.try_join_next().and_then(joined) {
             self.busy.remove(&subject);
         }
         let changes = admin
@@ -122,17 +107,18 @@ impl Deliveries {
 /// Sends an event until it is received, refused or too old. Returns its subject.
 async fn deliver(context: Context, sender: Arc<Sender>, event: Event) -> String {
     let (message, id) = (&event.message, &event.message.id);
-    let mut pause = PAUSE_MIN;
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     while let Err(error) = sender.send(context.handle.cluster_id(), message).await {
+        let pause = backoff.next(&mut rand::rng());
         let wait = error.retry_after().map_or(pause, |asked| asked.max(pause));
         let left = (message.at_ms + AGE_MS_MAX).saturating_sub(context.now_ms());
-        if error.is_permanent() || wait >= Duration::from_millis(left) {
+        if error.is_permanent() || left == 0 {
+            sender.record_loss(message, &error);
             warn!(id, %error, "the webhook has not taken this event, and it is not sent again");
             break;
         }
         warn!(id, %error, "the webhook failed: the event is sent again");
-        sleep(wait).await;
-        pause = PAUSE_MAX.min(pause * 2);
+        sleep(wait.min(Duration::from_millis(left))).await;
     }
     if let Some(confirmation) = event.confirmation
         && let Err(error) = context

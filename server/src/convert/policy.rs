@@ -17,7 +17,6 @@ pub(super) fn policy(policy: &RoutePolicy) -> v1::RoutePolicy {
         balancing: balancing(policy.balancing).into(),
         prefer_zone: policy.prefer_zone,
         subset_size: policy.subset_size.get(),
-        warm_up: (policy.warm_up.as_millis() > 0).then(|| span(policy.warm_up)),
         slow_start: (policy.slow_start.as_millis() > 0).then(|| span(policy.slow_start)),
         outliers: Some(v1::OutlierPolicy {
             disabled: outliers.disabled,
@@ -55,7 +54,6 @@ pub(super) fn parse(policy: v1::RoutePolicy) -> Result<RoutePolicy, Invalid> {
         balancing: parse_balancing(policy.balancing)?,
         prefer_zone: policy.prefer_zone,
         subset_size: Count::new("policy.subset_size", policy.subset_size)?,
-        warm_up: Span::from_millis("policy.warm_up", millis("policy.warm_up", policy.warm_up)?)?,
         slow_start: Span::from_millis(
             "policy.slow_start",
             millis("policy.slow_start", policy.slow_start)?,
@@ -139,7 +137,6 @@ mod tests {
             balancing: v1::Balancing::ConsistentHash.into(),
             prefer_zone: true,
             subset_size: 50,
-            warm_up: seconds(30),
             slow_start: seconds(20),
             outliers: Some(v1::OutlierPolicy {
                 disabled: true,
@@ -180,16 +177,16 @@ mod tests {
                 "policy.subset_size must be 0 to 10000, but is \"10001\"",
             ),
             (
-                |policy| policy.warm_up = seconds(3_601),
-                "policy.warm_up must be 0 ms to 1 h, but is \"3601 s\"",
+                |policy| policy.slow_start = seconds(3_601),
+                "policy.slow_start must be 0 ms to 1 h, but is \"3601 s\"",
             ),
             (
-                |policy| policy.warm_up = seconds(i64::MAX),
-                "policy.warm_up must be 0 ms to 1 h",
+                |policy| policy.slow_start = seconds(i64::MAX),
+                "policy.slow_start must be 0 ms to 1 h",
             ),
             (
-                |policy| policy.warm_up = seconds(-1),
-                "policy.warm_up must not be negative, but is \"-1 s\"",
+                |policy| policy.slow_start = seconds(-1),
+                "policy.slow_start must not be negative, but is \"-1 s\"",
             ),
             (
                 |policy| policy.outliers.as_mut().unwrap().consecutive_failures = 1_001,
@@ -219,10 +216,10 @@ mod tests {
     #[test]
     fn duration_below_a_millisecond_is_rounded_up() {
         let mut policy = everything();
-        policy.warm_up = Some(Duration {
+        policy.slow_start = Some(Duration {
             seconds: 0,
             nanos: 1,
         });
-        assert_eq!(parse(policy).unwrap().warm_up.as_millis(), 1);
+        assert_eq!(parse(policy).unwrap().slow_start.as_millis(), 1);
     }
 }

@@ -139,7 +139,7 @@ impl Leases {
 
     /// Leases of instances whose address another process registered later. They need a keepalive
     /// soon, also after each change of the leader.
-    pub fn reused(&self) -> &BTreeSet<LeaseKey> {
+    pub fn with_reused_address(&self) -> &BTreeSet<LeaseKey> {
         &self.reused
     }
 
@@ -179,7 +179,7 @@ impl Leases {
 
     /// The keepalive streams of these leases at replica `via` broke. A lease is not affected if its
     /// last keepalive came through another replica.
-    pub fn broken(&mut self, now: LeaseTime, via: u64, keys: &[LeaseKey]) {
+    pub fn on_stream_closed(&mut self, now: LeaseTime, via: u64, keys: &[LeaseKey]) {
         for key in keys {
             self.must_renew(key, now.after(self.settings.break_grace), Some(via));
         }
@@ -314,7 +314,7 @@ impl Leases {
                     self.await_answer(now, &key, |lease| lease.mark_proposed(now));
                     changes.revive.push(key);
                 }
-                Next::Expire(_) => self.is_due(now, key),
+                Next::Expire(_) => self.mark_due(now, key),
             }
         }
     }
@@ -342,8 +342,8 @@ impl Leases {
     }
 
     /// Marks a lease as due for removal. Mass-expiry protection may delay the removal.
-    fn is_due(&mut self, now: LeaseTime, key: LeaseKey) {
-        self.leases.is_due(&key);
+    fn mark_due(&mut self, now: LeaseTime, key: LeaseKey) {
+        self.leases.mark_due(&key);
         let stats = self.stats.get_mut(&key.service);
         let (Some(lease), Some(stats)) = (self.leases.get_mut(&key), stats) else {
             return;

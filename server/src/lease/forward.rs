@@ -133,7 +133,7 @@ async fn deliver(
         loop {
             let known = leadership(&status.borrow_and_update());
             // An instance may reach only this replica, so its keepalives pass in either case.
-            let leader = match *handle.serving().borrow() {
+            let leader = match handle.health().borrow().serving {
                 Serving::Yes => known.0.filter(|leader| *leader != handle.id()),
                 Serving::No { leader } => Some(leader),
             };
@@ -175,7 +175,7 @@ async fn ask(
     peers: &Peers,
 ) -> Option<Vec<LeaseKey>> {
     if let Some(lost) = lessor.renew(handle, handle.id(), &batch.renewed).await {
-        lessor.lock().broken(handle.id(), &batch.broken);
+        lessor.lock().on_stream_closed(handle.id(), &batch.broken);
         return Some(lost);
     }
     let answer = peers

@@ -140,14 +140,17 @@ impl KeepaliveStreams {
     }
 
     /// As [`LessorTask::reused`].
-    pub fn reused<'a>(&self, leases: impl Iterator<Item = &'a LeaseKey>) -> Vec<LeaseKey> {
-        self.lessor.reused(leases)
+    pub fn with_reused_address<'a>(
+        &self,
+        leases: impl Iterator<Item = &'a LeaseKey>,
+    ) -> Vec<LeaseKey> {
+        self.lessor.with_reused_address(leases)
     }
 
     /// Wakes the keepalive streams if the address of an instance was reused: a new leader has
     /// received no keepalives yet.
     pub fn role_changed(&self) {
-        if !self.lessor.lock().reused().is_empty() {
+        if !self.lessor.lock().with_reused_address().is_empty() {
             self.wake_streams();
         }
     }
@@ -357,7 +360,7 @@ impl KeepaliveStreams {
 
     /// Tells the leader that the keepalive stream of these leases broke.
     fn report_broken(&self, leases: Vec<LeaseKey>) {
-        if leases.is_empty() || self.lessor.lock().broken(self.id, &leases) {
+        if leases.is_empty() || self.lessor.lock().on_stream_closed(self.id, &leases) {
             return;
         }
         // The leases expire later if the queue is full.

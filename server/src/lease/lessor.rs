@@ -43,7 +43,7 @@ impl Lessor {
 
     /// Applies events of the log. It must be called before the proposers get their answers: an
     /// instance may send a keepalive as soon as it knows its lease.
-    pub fn applied(&mut self, events: &[Event]) {
+    pub fn on_applied(&mut self, events: &[Event]) {
         let now = self.clock.now();
         for event in events {
             self.leases.observe(now, event);
@@ -56,7 +56,7 @@ impl Lessor {
 
     /// Sets the term in which this replica leads. It is `None` until the replica has applied an
     /// entry of that term: before that it may not know all leases.
-    pub fn leads_in(&mut self, term: Option<u64>) {
+    pub fn set_leader_term(&mut self, term: Option<u64>) {
         if self.leading == term {
             return;
         }
@@ -78,9 +78,9 @@ impl Lessor {
     }
 
     /// The keepalive streams of these leases broke. Returns false if this replica does not lead.
-    pub fn broken(&mut self, via: u64, leases: &[LeaseKey]) -> bool {
+    pub fn on_stream_closed(&mut self, via: u64, leases: &[LeaseKey]) -> bool {
         if self.leading.is_some() {
-            self.leases.broken(self.clock.now(), via, leases);
+            self.leases.on_stream_closed(self.clock.now(), via, leases);
         }
         self.leading.is_some()
     }
@@ -112,8 +112,8 @@ impl Lessor {
         (self.leases.len(), self.leases.suspects())
     }
 
-    pub fn reused(&self) -> &BTreeSet<LeaseKey> {
-        self.leases.reused()
+    pub fn with_reused_address(&self) -> &BTreeSet<LeaseKey> {
+        self.leases.with_reused_address()
     }
 
     /// For the simulation, which injects bugs here.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 use trimtab_registry::command::{Command, ExpireLeases};
 use trimtab_registry::instance::LeaseKey;
@@ -18,6 +18,7 @@ use crate::lease::pause_detector::PauseDetector;
 use crate::lease::{LeaseSettings, Lessor};
 use crate::raft::handle::Handle;
 use crate::raft::status::ConsensusStatus;
+use crate::tasks::ticks;
 use crate::wall_clock;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,7 +66,7 @@ impl LessorTask {
 
     pub fn role_changed(&self, status: &ConsensusStatus) {
         let term = status.leads_up_to_date.then_some(status.term);
-        self.lock().leads_in(term);
+        self.lock().set_leader_term(term);
     }
 
     /// Renews leases whose keepalives came through replica `via`. Returns those that are lost.
@@ -90,9 +91,12 @@ impl LessorTask {
 
     /// The leases whose instances must send a keepalive now, as another process registered their
     /// address.
-    pub fn reused<'a>(&self, leases: impl Iterator<Item = &'a LeaseKey>) -> Vec<LeaseKey> {
+    pub fn with_reused_address<'a>(
+        &self,
+        leases: impl Iterator<Item = &'a LeaseKey>,
+    ) -> Vec<LeaseKey> {
         let lessor = self.lock();
-        let reused = lessor.reused();
+        let reused = lessor.with_reused_address();
         if reused.is_empty() {
             return Vec::new();
         }
@@ -104,8 +108,7 @@ impl LessorTask {
 
     /// Checks the leases until it is cancelled, and proposes the expiries.
     pub async fn run(self: Arc<LessorTask>, handle: Handle) {
-        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = ticks(CHECK_INTERVAL);
         let mut last = Instant::now();
         let mut protections = BTreeMap::new();
         loop {

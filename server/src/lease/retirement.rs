@@ -9,19 +9,18 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 
 use crate::callers::ack_collector::AckCollector;
 use crate::lease::keepalive::KeepaliveStreams;
+use crate::tasks::ticks;
 
 /// Callers report their calls at this interval.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until it is cancelled.
 pub(crate) async fn end_drains(keepalives: Arc<KeepaliveStreams>, collector: Arc<AckCollector>) {
-    let mut ticks = interval(LOOK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticks(LOOK_INTERVAL);
     loop {
         ticks.tick().await;
         for group in keepalives.draining() {

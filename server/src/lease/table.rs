@@ -78,7 +78,7 @@ impl LeaseTable {
     }
 
     /// The lease is due for removal, and needs no further check.
-    pub(crate) fn is_due(&mut self, key: &LeaseKey) {
+    pub(crate) fn mark_due(&mut self, key: &LeaseKey) {
         if let Some(lease) = self.leases.get_mut(key) {
             lease.next_check = NextCheck::Due;
         }

@@ -38,7 +38,7 @@ fn step(judge: &mut Lessor, registry: &mut Registry) {
             index: registry.applied().index + 1,
             term: TERM,
         };
-        judge.applied(&registry.apply(at, &command).events);
+        judge.on_applied(&registry.apply(at, &command).events);
         if !Lessor::may_have_more(&command) {
             break;
         }
@@ -263,7 +263,7 @@ fn lease_of_a_broken_stream_is_suspect_within_a_second() {
     leader.renew(std::slice::from_ref(&key));
     leader
         .leases
-        .broken(leader.now, HERE, std::slice::from_ref(&key));
+        .on_stream_closed(leader.now, HERE, std::slice::from_ref(&key));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
     leader.pass(Duration::from_millis(500));
@@ -282,7 +282,7 @@ fn time_counts_from_the_first_of_several_broken_streams() {
     let key = leader.register("catalog", "a");
     for _ in 0..5 {
         let keys = std::slice::from_ref(&key);
-        leader.leases.broken(leader.now, HERE, keys);
+        leader.leases.on_stream_closed(leader.now, HERE, keys);
         leader.pass(Duration::from_millis(100));
     }
     leader.settle();
@@ -296,7 +296,7 @@ fn new_leader_ignores_broken_streams_of_leases_without_keepalives() {
     let keys = std::slice::from_ref(&key);
     leader.leases.renew(leader.now, 1, keys);
     leader.leases.lead(leader.now, TERM);
-    leader.leases.broken(leader.now, 2, keys);
+    leader.leases.on_stream_closed(leader.now, 2, keys);
     leader.pass(Duration::from_millis(500));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
@@ -308,7 +308,7 @@ fn keepalive_after_a_broken_stream_keeps_the_lease_ready() {
     let key = leader.register("catalog", "a");
     leader
         .leases
-        .broken(leader.now, HERE, std::slice::from_ref(&key));
+        .on_stream_closed(leader.now, HERE, std::slice::from_ref(&key));
     leader.pass(Duration::from_millis(300));
     leader.renew(std::slice::from_ref(&key));
     leader.pass(Duration::from_secs(1));
@@ -323,12 +323,12 @@ fn broken_stream_is_ignored_after_the_lease_moved_to_another_replica() {
     let keys = std::slice::from_ref(&key);
     leader.leases.renew(leader.now, 1, keys);
     leader.leases.renew(leader.now, 2, keys);
-    leader.leases.broken(leader.now, 1, keys);
+    leader.leases.on_stream_closed(leader.now, 1, keys);
     leader.pass(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
 
-    leader.leases.broken(leader.now, 2, keys);
+    leader.leases.on_stream_closed(leader.now, 2, keys);
     leader.pass(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
@@ -358,7 +358,7 @@ fn new_leader_grants_one_whole_ttl() {
 fn new_leader_has_no_state_of_its_last_term() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 4);
-    leader.leases.broken(leader.now, HERE, &keys[..1]);
+    leader.leases.on_stream_closed(leader.now, HERE, &keys[..1]);
     leader.pass(TTL * 2 / 3);
     leader.settle();
     leader.pass(TTL / 3);

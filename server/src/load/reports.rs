@@ -19,6 +19,7 @@ use trimtab_registry::service::Service;
 use trimtab_registry::view::ServiceView;
 
 use crate::load::drained_groups::DrainedGroups;
+use crate::load::hang_limits::HangLimits;
 
 /// Maximum number of instances and of identities whose failed calls are counted for a service.
 const FAILING_MAX: usize = COUNTED_INSTANCES_MAX;
@@ -30,6 +31,7 @@ pub struct Reports {
     process_id: u64,
     services: Mutex<HashMap<ServiceName, ServiceTotals>>,
     drained: Mutex<HashMap<ServiceName, DrainedGroups>>,
+    pub(crate) hang_limits: Mutex<HangLimits>,
 }
 
 /// What a load in a report is about.
@@ -108,6 +110,7 @@ impl Default for Reports {
             process_id: rand::random(),
             services: Mutex::default(),
             drained: Mutex::default(),
+            hang_limits: Mutex::default(),
         }
     }
 }
@@ -223,13 +226,15 @@ impl Reports {
     /// The totals of each group with a recent report.
     pub fn active_groups(&self, now: Duration) -> LoadResponse {
         let names: Vec<ServiceName> = self.services.lock().keys().cloned().collect();
-        self.response(&names, |totals| {
+        let mut response = self.response(&names, |totals| {
             let groups = totals.groups.iter();
             let active = groups.filter(|(_, series)| series.is_active(now));
             active
                 .map(|(called, series)| group_message(now, called, series))
                 .collect()
-        })
+        });
+        response.hang_limits = self.hang_limits.lock().own(now);
+        response
     }
 
     /// Leaves out the services without rows.
@@ -252,6 +257,7 @@ impl Reports {
         LoadResponse {
             services: services.collect(),
             process_id: self.process_id,
+            ..LoadResponse::default()
         }
     }
 }

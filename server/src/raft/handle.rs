@@ -19,13 +19,13 @@ use trimtab_registry::state::Registry;
 use super::entry::{COMMAND_BYTES_MAX, decode_command, encode_command};
 use super::error::{DeliverError, ProposeError};
 use super::status::ConsensusStatus;
-use crate::raft::quorum_status::QuorumStatus;
+use crate::raft::health::Health;
 use crate::raft::raft_loop::Shared;
 use crate::raft::request::{Answer, Input, Priority};
-use crate::raft::serving::Serving;
 use crate::raft::storage::records::Identity;
 use crate::raft::storage::sync_times::SyncTimes;
 use crate::raft::transport::Peers;
+use crate::raft::transport::heartbeat::PeerState;
 
 /// How long a request waits for a leader: one and a half elections. Clients wait longer, so that
 /// they get the answer.
@@ -52,9 +52,10 @@ pub(super) const CALLER_INPUTS_MAX: usize = 3_072;
 /// keepalives.
 pub(super) const READS_MAX: usize = 2;
 
+mod health;
+mod leading;
 mod members;
 pub mod sender;
-mod serving;
 mod step;
 
 /// A handle of the Raft thread. Cheap to clone. The thread ends when the last handle is dropped.
@@ -73,8 +74,7 @@ pub(super) struct Inner {
     pub(super) peers: Peers,
     pub(super) shared: Arc<Shared>,
     pub(super) stopped: CancellationToken,
-    pub(super) quorum_status: QuorumStatus,
-    pub(super) serving: watch::Sender<Serving>,
+    pub(super) health: watch::Sender<Health>,
     pub(super) sync_times: Arc<SyncTimes>,
     pub(super) commit_seconds: Histogram,
 }
@@ -188,7 +188,7 @@ impl Handle {
                         sleep(RETRY_PAUSE).await;
                         continue;
                     }
-                    self.unavailable().await
+                    self.unavailable()
                 }
                 Err(error) => error,
             };
@@ -245,7 +245,7 @@ impl Handle {
         match timeout(READ_TIMEOUT, answer).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(self.stopped()),
-            Err(_) => Err(self.unavailable().await),
+            Err(_) => Err(self.unavailable()),
         }
     }
 
@@ -254,7 +254,7 @@ impl Handle {
     pub async fn revision(&self) -> Result<u64, ProposeError> {
         match timeout(REVISION_TIMEOUT, self.operator_read_barrier()).await {
             Ok(result) => result,
-            Err(_) => Err(self.unavailable().await),
+            Err(_) => Err(self.unavailable()),
         }
     }
 
@@ -382,7 +382,7 @@ impl Handle {
         match timeout_at(deadline, found).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(self.stopped()),
-            Err(_) => Err(self.unavailable().await),
+            Err(_) => Err(self.unavailable()),
         }
     }
 
@@ -421,15 +421,24 @@ impl Handle {
         fatal.unwrap_or_else(|| "it is shutting down".to_owned())
     }
 
-    async fn unavailable(&self) -> ProposeError {
-        let status = self.inner.status.borrow().clone();
-        ProposeError::Unavailable {
-            reason: self
-                .inner
-                .quorum_status
-                .describe(&status, &self.inner.peers)
-                .await,
-        }
+    /// The error for a missing quorum. It names the members that do not answer.
+    fn unavailable(&self) -> ProposeError {
+        let (peers, status) = (&self.inner.peers, self.inner.status.borrow().clone());
+        let table = peers.table().borrow().clone();
+        let silent = peers
+            .ids()
+            .into_iter()
+            .filter(|id| !table.get(id).is_some_and(PeerState::is_answering));
+        let others = match Vec::from_iter(silent.map(|id| id.to_string())).as_slice() {
+            [] => format!("the replicas elect a leader in term {}", status.term),
+            [one] => format!("replica {one} does not answer"),
+            several => format!("replicas {} do not answer", several.join(", ")),
+        };
+        let reason = match &status.halted {
+            Some(reason) => format!("{others}; replica {}: {reason}", status.id),
+            None => others,
+        };
+        ProposeError::Unavailable { reason }
     }
 }
 

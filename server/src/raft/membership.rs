@@ -247,7 +247,7 @@ impl Members {
     }
 
     /// Whether the Raft configuration is joint.
-    pub fn is_between(&self) -> bool {
+    pub fn is_joint(&self) -> bool {
         !self.roles.voters_outgoing.is_empty()
     }
 }

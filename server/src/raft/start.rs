@@ -1,6 +1,5 @@
 //! Starts a replica from its data directory.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,7 +23,6 @@ use super::ticker::Ticker;
 use crate::latency_histogram;
 use crate::raft::apply_listener::ApplyListener;
 use crate::raft::initial_state::{founding, joining};
-use crate::raft::quorum_status::QuorumStatus;
 use crate::raft::raft_loop::{RaftLoop, Shared};
 use crate::raft::ready_handler::{Parts, ReadyHandler};
 use crate::raft::request::{Input, RESERVED_PLACES};
@@ -33,6 +31,7 @@ use crate::raft::storage::private_files::replace_file;
 use crate::raft::storage::recovery::Saved;
 use crate::raft::storage::store::Storage;
 use crate::raft::transport::Peers;
+use crate::tasks::panic_message;
 
 /// Maximum number of inputs in the queue. Part of it is reserved for other replicas, so that
 /// heartbeats get through whatever the number of callers.
@@ -122,10 +121,9 @@ pub fn start<O: ApplyListener + Send + 'static>(
         peers,
         shared,
         stopped,
-        serving: watch::Sender::default(),
+        health: watch::Sender::default(),
         sync_times,
         commit_seconds: latency_histogram::new(),
-        quorum_status: QuorumStatus::default(),
     }))
 }
 
@@ -153,16 +151,6 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
     });
     let last = raft_loop.status.borrow().clone();
     raft_loop.ready_handler.ended(&last);
-}
-
-fn panic_message(panic: &(dyn Any + Send)) -> String {
-    if let Some(message) = panic.downcast_ref::<&str>() {
-        return (*message).to_owned();
-    }
-    panic
-        .downcast_ref::<String>()
-        .cloned()
-        .unwrap_or_else(|| "no message".to_owned())
 }
 
 /// Initializes an empty data directory for a founder of a new cluster. All founders write the same

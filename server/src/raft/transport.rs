@@ -11,26 +11,29 @@ use std::time::Duration;
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::Handle as Runtime;
+use tokio::sync::{Notify, watch};
 use tonic::transport::{Channel, Endpoint};
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{
-    ForwardKeepalivesRequest, ForwardKeepalivesResponse, IdentifyResponse, ListOwnClientsRequest,
-    ListOwnClientsResponse, ReplicaStatusRequest, ReplicaStatusResponse,
+    ForwardKeepalivesRequest, ForwardKeepalivesResponse, IdentifyResponse,
 };
 
 mod addresses;
 pub mod error;
+pub mod heartbeat;
 mod identify;
 mod probe;
-pub mod requests;
+pub mod query;
 mod reused_addresses;
 pub mod runtime;
 mod snapshot_sender;
 pub mod stream;
 
 use crate::auth::tls_settings::Dialer;
+pub use addresses::AnswerTo;
 use addresses::{AddressBook, AddressUpdate};
 use error::PeerError;
+use heartbeat::PeerTable;
 use identify::identify;
 pub use identify::identify_at;
 
@@ -51,9 +54,6 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 windows large enough for a whole message in one round trip.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-
-/// How long a peer may take to answer.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of senders that are not known as members. A replica that was away answers new
 /// members before it knows them.
@@ -106,6 +106,9 @@ struct Inner {
     known: RwLock<AddressBook>,
     /// Incremented when an address changes, so that the streams need not compare them.
     changes: AtomicU64,
+    table: watch::Sender<PeerTable>,
+    /// Asks for heartbeats before their time.
+    refresh: Notify,
     /// For snapshots and requests.
     runtime: Runtime,
     /// For the streams of Raft messages.
@@ -122,7 +125,7 @@ struct Peer {
     /// For requests.
     calls: PeerClient<Channel>,
     channel: Channel,
-    /// Whether it failed to answer the last [`Peers::ask`].
+    /// Whether it failed to answer the last heartbeat or query.
     is_silent: Arc<AtomicBool>,
 }
 
@@ -155,6 +158,8 @@ impl Peers {
                 own,
                 known: RwLock::new(known),
                 changes: AtomicU64::new(0),
+                table: watch::Sender::default(),
+                refresh: Notify::new(),
                 runtime,
                 raft_runtime,
             }),
@@ -191,17 +196,16 @@ impl Peers {
         self.inner.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Handles the address that a replica announced. It is a member that moved, or a replica that
-    /// is not known yet. If `is_owed`, it gets answers even if the member with its id has another
-    /// data directory.
-    pub fn meet(&self, id: u64, contact: Member, is_owed: bool) {
+    /// Records the address that a replica has announced. It is a member that has moved, or a
+    /// replica that is not known yet.
+    pub fn learn_address(&self, id: u64, contact: Member, answer: AnswerTo) {
         let is_own = id == self.inner.own.id || contact.disk_id == self.inner.own.contact.disk_id;
-        let news = |known: &AddressBook| known.update_by(id, &contact, is_owed);
-        if is_own || contact.address.is_empty() || news(&self.read()) == AddressUpdate::Nothing {
+        let update = |known: &AddressBook| known.update_by(id, &contact, answer);
+        if is_own || contact.address.is_empty() || update(&self.read()) == AddressUpdate::Nothing {
             return;
         }
         let mut known = self.write();
-        match news(&known) {
+        match update(&known) {
             AddressUpdate::Nothing => return,
             AddressUpdate::Back => {
                 known.non_members.remove(&id);
@@ -289,37 +293,6 @@ impl Peers {
         let mut client = peer.calls.clone();
         let call = client.forward_keepalives(request);
         error::within(RENEW_TIMEOUT, peer.id, &peer.contact.address, call).await
-    }
-
-    /// The status of a peer.
-    pub async fn replica_status(&self, id: u64) -> Result<ReplicaStatusResponse, PeerError> {
-        let peer = self.peer(id)?;
-        let request = ReplicaStatusRequest {
-            cluster_id: self.inner.own.cluster_id,
-        };
-        let call = error::repeat_if_closing(|| {
-            let mut client = peer.calls.clone();
-            async move { client.replica_status(request).await }
-        });
-        error::within(STATUS_TIMEOUT, peer.id, &peer.contact.address, call).await
-    }
-
-    /// The clients of a peer.
-    pub async fn list_own_clients(
-        &self,
-        id: u64,
-        plain_text_only: bool,
-    ) -> Result<ListOwnClientsResponse, PeerError> {
-        let peer = self.peer(id)?;
-        let request = ListOwnClientsRequest {
-            cluster_id: self.inner.own.cluster_id,
-            plain_text_only,
-        };
-        let call = error::repeat_if_closing(|| {
-            let mut client = peer.calls.clone();
-            async move { client.list_own_clients(request).await }
-        });
-        error::within(STATUS_TIMEOUT, peer.id, &peer.contact.address, call).await
     }
 
     /// Asks another member for its identity, and what it knows of this replica.

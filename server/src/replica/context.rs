@@ -40,6 +40,7 @@ use crate::replica::size_quota::{Quota, SnapshotSize};
 use crate::replica::sources::SourceStreams;
 use crate::replica::timeline::Timeline;
 use crate::scrape::Scraper;
+use crate::tasks::TaskFailures;
 use crate::views::store::Views;
 use crate::wall_clock;
 use crate::webhook_sender::Sender;
@@ -89,10 +90,7 @@ pub struct Context {
     pub poller: Arc<Poller>,
     /// Collects acks from all replicas.
     pub ack_collector: Arc<AckCollector>,
-    /// True while there has been no leader for longer than an election takes, and while this
-    /// replica cannot serve. Callers then look for another replica.
-    pub no_leader: watch::Receiver<bool>,
-    /// The values of `no_leader` and `stop` for watch streams.
+    /// Wakes the watch streams when the health changes, and at the stop.
     pub server_state: Arc<ServerState>,
     /// After a restore: the time from which views are served.
     pub settles_at: Option<Instant>,
@@ -111,12 +109,13 @@ pub struct Context {
     pub memory_pressure: watch::Receiver<MemoryPressure>,
     /// Whether other machines can connect without TLS, and then have all rights.
     pub accepts_plain_text: bool,
+    pub task_failures: Arc<TaskFailures>,
     /// Cancelled when the replica stops. Ends all streams.
     pub stop: CancellationToken,
 }
 
 impl Context {
-    /// The wall clock, for the history. No decision depends on it.
+    /// The wall clock, in milliseconds since 1970. Commands carry it into the log.
     pub(crate) fn now_ms(&self) -> u64 {
         wall_clock::now_ms()
     }
@@ -179,6 +178,23 @@ impl Context {
         self.handle.may_be_stale() || !self.handle.can_serve()
     }
 
+    /// See [`crate::raft::health::Health::is_cut_off`].
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.handle.health().borrow().is_cut_off()
+    }
+
+    /// The readiness check of `/readyz` and of gRPC health. A restored replica is ready before it
+    /// answers callers, because instances must reach it to register again.
+    ///
+    /// # Errors
+    /// UNAVAILABLE with the reason why the replica is not ready.
+    pub(crate) fn require_ready(&self) -> Result<(), Status> {
+        if self.stop.is_cancelled() {
+            return Err(Status::unavailable("the replica is stopping"));
+        }
+        self.require_serving()
+    }
+
     /// The view that this replica has applied.
     pub(crate) fn applied_view(&self, service: &ServiceName) -> Result<ServiceView, Status> {
         match self.views.latest(service).present() {
@@ -223,12 +239,13 @@ impl Context {
     /// # Errors
     /// UNAVAILABLE if clients must use another replica. See [`crate::raft::serving`].
     pub(crate) fn require_serving(&self) -> Result<(), Status> {
-        if let Some(reason) = &self.handle.status().borrow().fatal {
-            return Err(Status::unavailable(reason));
-        }
-        self.require_caught_up()?;
-        if self.handle.can_serve() {
+        let health = self.handle.health().borrow().clone();
+        if health.is_ready() {
             return Ok(());
+        } else if let Some(reason) = health.failure {
+            return Err(Status::unavailable(reason));
+        } else if !health.has_caught_up {
+            return Err(self.not_caught_up());
         }
         Err(Status::unavailable(format!(
             "replica {} does not get or cannot store the newest changes; use another replica. \
@@ -243,10 +260,14 @@ impl Context {
         if self.handle.status().borrow().caught_up {
             return Ok(());
         }
-        Err(Status::unavailable(format!(
+        Err(self.not_caught_up())
+    }
+
+    fn not_caught_up(&self) -> Status {
+        Status::unavailable(format!(
             "replica {} has started and has not caught up yet; use another replica, or try again \
              in a moment",
             self.id
-        )))
+        ))
     }
 }

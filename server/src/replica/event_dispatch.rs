@@ -132,7 +132,7 @@ impl ApplyListener for EventDispatcher {
             self.views.publish_namespaces(registry);
             self.refuse_revoked(registry);
         }
-        self.lessor.lock().applied(events);
+        self.lessor.lock().on_applied(events);
         self.keepalives.applied(registry, events);
         // Publish a service once, also when several commands changed it.
         let mut changed: Vec<&ServiceName> = events

@@ -7,11 +7,11 @@ use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::{LoadRequest, TablePeriod};
 use trimtab_registry::name::ServiceName;
 
-use crate::raft::transport::requests::Client;
 use crate::replica::context::Context;
 
 impl Context {
     /// The totals of these services. Without `services`: those of all groups with a recent call.
+    /// That poll also exchanges the limits for calls that hang.
     /// Each replica must answer each request `within` this time.
     pub(crate) async fn poll_load(
         &self,
@@ -32,16 +32,17 @@ impl Context {
             };
             poll.add(self.id, Some(own));
             let request = LoadRequest {
-                cluster_id: self.peers.own().cluster_id,
                 services: page.iter().map(ToString::to_string).collect(),
                 all_groups: services.is_none(),
                 table: table.into(),
             };
-            let call = |mut client: Client| {
-                let request = request.clone();
-                async move { client.load(request).await }
-            };
-            for (replica, answer) in self.peers.ask_all(within, call).await {
+            let answers = self.peers.ask_all(within, &request).await;
+            if services.is_none() {
+                let answered = answers.iter().flat_map(|(_, answer)| answer);
+                let limits = answered.flat_map(|answer| &answer.hang_limits);
+                self.reports.hang_limits.lock().set_others(limits);
+            }
+            for (replica, answer) in answers {
                 poll.add(replica, answer);
             }
         }

@@ -10,12 +10,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trimtab_tls::Identity;
 
+use crate::raft::health::Health;
 use crate::views::notifier::Notifier;
 
 /// State of the replica. Streams read it each time they are woken, so it uses atomics.
 #[derive(Debug, Default)]
 pub struct ServerState {
-    has_no_leader: AtomicBool,
+    is_cut_off: AtomicBool,
     is_stopping: AtomicBool,
     streams: Mutex<Streams>,
 }
@@ -37,29 +38,29 @@ impl ServerState {
     /// Updates the state until the replica stops.
     pub async fn run(
         self: Arc<ServerState>,
-        mut no_leader: watch::Receiver<bool>,
+        mut health: watch::Receiver<Health>,
         mut revoked: Option<watch::Receiver<HashSet<Identity>>>,
         stop: CancellationToken,
     ) {
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
-                changed = no_leader.changed() => if changed.is_err() {
+                changed = health.changed() => if changed.is_err() {
                     break stop.cancelled().await;
                 },
                 Some(Ok(())) = async { Some(revoked.as_mut()?.changed().await) } => {}
             }
-            let now = *no_leader.borrow_and_update();
-            self.has_no_leader.store(now, Ordering::Release);
+            let now = health.borrow_and_update().is_cut_off();
+            self.is_cut_off.store(now, Ordering::Release);
             self.notify_all();
         }
         self.is_stopping.store(true, Ordering::Release);
         self.notify_all();
     }
 
-    /// True while there has been no leader for longer than an election takes.
-    pub(crate) fn has_no_leader(&self) -> bool {
-        self.has_no_leader.load(Ordering::Acquire)
+    /// A copy of [`Health::is_cut_off`], which thousands of streams can read without a lock.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

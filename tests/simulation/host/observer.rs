@@ -49,7 +49,7 @@ impl SimulatedLessor {
 
     fn applied(&mut self, events: &[Event]) {
         if self.planted != Some(Planted::OneLeaseACall) {
-            return self.inner.applied(events);
+            return self.inner.on_applied(events);
         }
         let mut seen = BTreeSet::new();
         let is_first = |event: &&Event| match event {
@@ -57,7 +57,7 @@ impl SimulatedLessor {
             _ => true,
         };
         let heard: Vec<Event> = events.iter().filter(is_first).cloned().collect();
-        self.inner.applied(&heard);
+        self.inner.on_applied(&heard);
     }
 
     /// Looks for expired leases after `elapsed` of real time. `last` is the last index of the log.
@@ -92,12 +92,12 @@ impl SimulatedLessor {
         self.stale.extend(expiries.revive.iter().cloned());
     }
 
-    fn leads_in(&mut self, term: Option<u64>) {
+    fn set_leader_term(&mut self, term: Option<u64>) {
         if self.leading == term {
             return;
         }
         self.leading = term;
-        self.inner.leads_in(term);
+        self.inner.set_leader_term(term);
         if let (Some(Planted::NoGrace), Some(term)) = (self.planted, term) {
             self.inner.leases_mut().lead(LeaseTime::default(), term);
         }
@@ -124,7 +124,7 @@ impl ApplyListener for Observer {
 
     fn role_changed(&mut self, status: &ConsensusStatus) {
         let term = status.leads_up_to_date.then_some(status.term);
-        self.lessor().leads_in(term);
+        self.lessor().set_leader_term(term);
     }
 }
 

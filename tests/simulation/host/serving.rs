@@ -79,7 +79,7 @@ impl Host {
             Request::Read(services) => return self.read(id, path, services),
             Request::Renew { via, key } if here => return self.renew(id, path, via, key),
             Request::Broken { via, key } if here => {
-                self.observer.lessor().inner.broken(via, &[key]);
+                self.observer.lessor().inner.on_stream_closed(via, &[key]);
             }
             Request::Acks { services, revision } => self.gather(id, path, services, revision),
             Request::Observe(services) => {

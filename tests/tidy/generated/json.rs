@@ -39,10 +39,6 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         r#"rename = "enabled", serialize_with = "crate::json::negated""#,
     ),
     (
-        "RoutePolicy.warm_up",
-        r#"rename = "warm_up_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
-    ),
-    (
         "RoutePolicy.slow_start",
         r#"rename = "slow_start_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
     ),

@@ -27,8 +27,7 @@ const OPEN: [&str; 4] = [ESTABLISHED, "03", "04", "08"];
 struct Socket<'a> {
     ip: IpAddr,
     port: u16,
-    /// The remote address, as the table has it.
-    peer: &'a str,
+    peer: SocketAddr,
     state: &'a str,
     /// The id of the user that has opened it.
     owner: Option<u32>,
@@ -49,19 +48,21 @@ pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
     open.ok_or_else(|| format!("no process listens on port {port} in this network namespace"))
 }
 
-/// Returns the id of the user whose connections have this local address. `None` if there is no such
-/// connection, or several users have one.
-pub(crate) async fn owner(address: SocketAddr) -> Option<u32> {
-    owner_in(&read_tables().await.ok()?, address)
+/// Returns the id of the user that has opened the connection from `client` to `server`. `None` if
+/// there is no such connection.
+pub(crate) async fn owner(client: SocketAddr, server: SocketAddr) -> Option<u32> {
+    owner_in(&read_tables().await.ok()?, client, server)
 }
 
-fn owner_in(tables: &str, address: SocketAddr) -> Option<u32> {
-    let sockets = tables.lines().filter_map(Socket::parse).filter(|socket| {
-        socket.state == ESTABLISHED && SocketAddr::new(socket.ip, socket.port) == address
+/// Both addresses must match, because connections to different servers can share a local port.
+fn owner_in(tables: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
+    let mut sockets = tables.lines().filter_map(Socket::parse);
+    let found = sockets.find(|socket| {
+        socket.state == ESTABLISHED
+            && socket.peer == server
+            && SocketAddr::new(socket.ip, socket.port) == client
     });
-    let mut owners = sockets.map(|socket| socket.owner);
-    let first = owners.next()?;
-    first.filter(|_| owners.all(|other| other == first))
+    found?.owner
 }
 
 async fn read_tables() -> Result<String, String> {
@@ -95,25 +96,30 @@ impl<'a> Socket<'a> {
     /// Reads a line such as `0: 0100007F:1F90 00000000:0000 0A ...`.
     fn parse(line: &'a str) -> Option<Self> {
         let mut fields = line.split_whitespace();
-        let (ip, port) = fields.nth(1)?.split_once(':')?;
-        // The kernel prints the address as words of 32 bits, in the byte order of the machine.
-        let mut bytes = Vec::new();
-        for start in (0..ip.len()).step_by(8) {
-            let word = u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?;
-            bytes.extend(word.to_ne_bytes());
-        }
-        let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
-            Ok(v4) => IpAddr::from(v4),
-            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
-        };
+        let local = parse_address(fields.nth(1)?)?;
         Some(Self {
-            ip,
-            port: u16::from_str_radix(port, 16).ok()?,
-            peer: fields.next()?,
+            ip: local.ip(),
+            port: local.port(),
+            peer: parse_address(fields.next()?)?,
             state: fields.next()?,
             owner: fields.nth(3).and_then(|id| id.parse().ok()),
         })
     }
+}
+
+/// The kernel prints the IP address as words of 32 bits, in the byte order of the machine.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let mut bytes = Vec::new();
+    for start in (0..ip.len()).step_by(8) {
+        let word = u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+    let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
+        Ok(v4) => IpAddr::from(v4),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
+    };
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
 #[cfg(all(test, target_endian = "little"))]
@@ -141,12 +147,13 @@ mod tests {
     }
 
     #[test]
-    fn owner_is_known_only_if_one_user_has_the_address() {
+    fn connection_of_another_user_from_the_same_port_is_not_mistaken() {
         let tables = "\
    0: 0100007F:0050 0100007F:9000 01 00000000:00000000 00:00000000 00000000  1000 0
-   1: 0100007F:0051 0100007F:9000 01 00000000:00000000 00:00000000 00000000  1000 0
+   1: 0100007F:0051 0100007F:9000 04 00000000:00000000 00:00000000 00000000  1000 0
    2: 0100007F:0051 0100007F:9001 01 00000000:00000000 00:00000000 00000000     0 0";
-        let owner = |port| owner_in(tables, SocketAddr::from(([127, 0, 0, 1], port)));
+        let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let owner = |port| owner_in(tables, local(port), local(0x9000));
         assert_eq!([80, 81, 82].map(owner), [Some(1000), None, None]);
     }
 

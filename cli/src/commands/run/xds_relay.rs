@@ -9,7 +9,7 @@
 //! each request, which is not valid HTTP/2.
 
 use std::env;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
@@ -104,12 +104,12 @@ impl XdsRelay {
 async fn serve(listener: TcpListener, mut replicas: Replicas) {
     let mut connections = JoinSet::new();
     loop {
-        let Ok((mut client, from)) = listener.accept().await else {
+        let Ok((mut client, _)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
         while connections.try_join_next().is_some() {}
-        if replicas.may_be_used_by(from).await
+        if replicas.may_be_used_by(&client).await
             && let Some(mut replica) = replicas.connect().await
         {
             // A failure only delays small messages.
@@ -122,8 +122,11 @@ async fn serve(listener: TcpListener, mut replicas: Replicas) {
 impl Replicas {
     /// With TLS, a client of the relay acts with the certificate of the instance. So it must run as
     /// the same user, who can read that key anyway.
-    async fn may_be_used_by(&self, client: SocketAddr) -> bool {
-        self.credentials.is_none() || connections::owner(client).await == Some(geteuid().as_raw())
+    async fn may_be_used_by(&self, client: &TcpStream) -> bool {
+        let (Ok(from), Ok(to)) = (client.peer_addr(), client.local_addr()) else {
+            return false;
+        };
+        self.credentials.is_none() || connections::owner(from, to).await == Some(geteuid().as_raw())
     }
 
     /// Asks the registry for the addresses only if no known one answers.

@@ -13,7 +13,7 @@ use super::{commands, usage_error};
 use crate::help;
 
 /// The words in backticks that are no commands.
-const VALUES: [&str; 3] = ["continue", "even", "settling"];
+const VALUES: [&str; 4] = ["continue", "even", "settling", "text"];
 
 /// The last word of each command, and all flags.
 struct Names(BTreeSet<String>);

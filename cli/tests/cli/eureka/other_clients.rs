@@ -42,12 +42,17 @@ fn after_a_loss_of_data_a_client_without_cookies_gets_no_incomplete_list() {
     registry.start(&[1]);
     let address = registry.port(1, "eureka");
     assert_eq!(status(address, "GET /"), 503);
+    let _exported = registry.register("shared-db", "v1", "a", "127.0.0.1:1009");
+    for program in ["", "user-agent: Apache-HttpClient/5.6\r\n"] {
+        assert_eq!(send(address, "GET /vips/catalog", program, "").status, 503);
+    }
     assert_eq!(status(address, "PUT /CATALOG/host:1001"), 404);
     register(address, &instance("catalog", "v1", 1001));
     for request in ["GET /", "GET /delta", "GET /CART", "GET /vips/catalog"] {
         assert_eq!(status(address, request), 503, "{request}");
     }
-    assert_eq!(Caller::default().poll(address), Ok(vec![(1001, 1)]));
+    let all = vec![(1001, 1), (1009, 1)];
+    assert_eq!(Caller::default().poll(address), Ok(all));
 }
 
 #[test]

@@ -115,7 +115,7 @@ fn only_a_rollback_or_a_repair_changes_the_weights_of_a_rollout() {
         let refused = releases.expect(5, &format!("{change} --force"));
         assert_says(&refused.stderr, &["rollout promote", "rollout abort"]);
     }
-    releases.expect(0, "policy catalog --warm-up 10s");
+    releases.expect(0, "policy catalog --slow-start 10s");
     assert_eq!(releases.rollout()["state"], "progressing");
 
     let ends = ["this ends the rollout of catalog"];

@@ -181,11 +181,20 @@ fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
     assert!(!text.contains("<!") && !text.contains("@all"), "{text}");
     assert_eq!(next_text(), text);
     assert!(paused.elapsed() >= Duration::from_secs(3));
+    let has_alarm = |status: &Value| status["alarms"].to_string().contains("webhook_fails");
+    registry.until(&["cluster", "status"], |status| {
+        status["alarms"]
+            .to_string()
+            .contains("rollout.started was dropped")
+    });
     registry.json(&words("switch catalog v3"));
     assert_says(&next_text(), &["was taken over"]);
 
-    let has_alarm = |status: &Value| status["alarms"].to_string().contains("webhook_fails");
-    registry.until(&["cluster", "status"], has_alarm);
+    registry.until(&["cluster", "status"], |status| {
+        status["alarms"]
+            .to_string()
+            .contains("rollout.taken_over was dropped")
+    });
     assert_says(&registry.run(&["cluster", "test-webhook"]).stderr, &["401"]);
     registry.json(&["cluster", "test-webhook"]);
     assert!(!has_alarm(&registry.json(&["cluster", "status"])));

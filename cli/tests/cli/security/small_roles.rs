@@ -35,7 +35,7 @@ fn deployer_changes_its_services_and_reaches_no_others() {
         "switch pay v2",
         "switch cart=v2 pay=v2",
         "rollback cart=v2 pay=v2",
-        "policy pay --warm-up 7s",
+        "policy pay --slow-start 7s",
         "rules pay --header x-tester=ann --to v2",
         "instance drain pay v2",
         "teardown pay v3 --force",
@@ -66,7 +66,7 @@ fn deployer_changes_its_services_and_reaches_no_others() {
         &registry,
         "deployer/cart",
         0,
-        "policy cart --warm-up 7s --no-wait",
+        "policy cart --slow-start 7s --no-wait",
     );
     expect(
         &registry,

@@ -8,7 +8,9 @@ use std::fmt::Debug;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use trimtab_proto::internal::v1::peer_client::PeerClient;
-use trimtab_proto::internal::v1::{CallTotals, LoadRequest, LoadTotals, TablePeriod};
+use trimtab_proto::internal::v1::query_request::Query;
+use trimtab_proto::internal::v1::query_response::Answer;
+use trimtab_proto::internal::v1::{CallTotals, LoadRequest, LoadTotals, QueryRequest, TablePeriod};
 use trimtab_proto::v1::GetReplicaIdRequest;
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_tests::eventually::{PATIENCE, wait_at_most};
@@ -19,7 +21,7 @@ use crate::stage::Stage;
 pub(crate) struct Reported {
     runtime: Handle,
     replica: PeerClient<Channel>,
-    request: LoadRequest,
+    request: QueryRequest,
 }
 
 impl Reported {
@@ -30,11 +32,13 @@ impl Reported {
         let channel = runtime.block_on(endpoint.connect()).expect("connected");
         let mut cluster = ClusterClient::new(channel.clone());
         let id = runtime.block_on(cluster.get_replica_id(GetReplicaIdRequest {}));
-        let request = LoadRequest {
+        let request = QueryRequest {
             cluster_id: id.expect("the id of the cluster").get_ref().cluster_id,
-            services: vec![service.to_owned()],
-            all_groups: false,
-            table: TablePeriod::Total.into(),
+            query: Some(Query::Load(LoadRequest {
+                services: vec![service.to_owned()],
+                all_groups: false,
+                table: TablePeriod::Total.into(),
+            })),
         };
         Reported {
             runtime,
@@ -60,9 +64,14 @@ impl Reported {
 
     fn find(&self, group: &str, instance: &str) -> LoadTotals {
         let mut replica = self.replica.clone();
-        let answer = self.runtime.block_on(replica.load(self.request.clone()));
-        let services = answer.expect("the totals").into_inner().services;
-        let mut rows = services.into_iter().flat_map(|service| service.by_weight);
+        let answer = self.runtime.block_on(replica.query(self.request.clone()));
+        let Some(Answer::Load(load)) = answer.expect("an answer").into_inner().answer else {
+            panic!("the answer has no totals")
+        };
+        let mut rows = load
+            .services
+            .into_iter()
+            .flat_map(|service| service.by_weight);
         rows.find(|row| row.group == group && row.instance_id == instance)
             .unwrap_or_default()
     }

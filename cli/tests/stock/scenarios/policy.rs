@@ -114,43 +114,21 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
     zones(&probes);
 }
 
-pub(crate) fn ramps(installs: &Installs, directory: &Path) {
+pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
     let mut stage = Stage::single(directory);
-    for (group, id) in [("v1", "v1-1"), ("v2", "v2-1"), ("v3", "v3-1")] {
-        stage.add(group, id);
-    }
+    stage.add("v1", "v1-1");
     let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &Setup::default());
     for probe in &probes {
         until_called(probe, "v1-1");
     }
-    set(&stage, "--warm-up 2s --balancing round-robin");
-    stage.console.switch("v2");
-    for probe in &probes {
-        wait_until("the end of the warm-up", || {
-            let failed = count(probe, 50, has_failed);
-            assert_eq!(failed, 0, "{}", probe.kind);
-            (count(probe, 100, |call| call.is_to("v2")) == 100).then_some(())
-        });
-    }
 
-    set(&stage, "--slow-start 1h");
-    stage.add("v2", "v2-2");
+    set(&stage, "--slow-start 1h --balancing round-robin");
+    stage.add("v1", "v1-2");
     let what = "slow start: calls to a second instance at first";
     table::row(what, &probes, |probe| {
-        until_called(probe, "v2-2");
-        share(count(probe, CALLS, |call| is_by(call, "v2-2")), 1.0 / 11.0)
+        until_called(probe, "v1-2");
+        share(count(probe, CALLS, |call| is_by(call, "v1-2")), 1.0 / 11.0)
     });
-
-    set(&stage, "--warm-up 1h");
-    stage.console.switch("v3");
-    table::row(
-        "warm-up: calls to a new release at first",
-        &probes,
-        |probe| {
-            until_called(probe, "v3-1");
-            share(count(probe, CALLS, |call| call.is_to("v3")), 0.1)
-        },
-    );
 }
 
 fn zones(probes: &[Probe]) {

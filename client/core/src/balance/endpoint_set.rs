@@ -20,7 +20,6 @@ use crate::balance::retained_endpoints::RetainedEndpoints;
 use crate::balance::slow_start::SlowStart;
 use crate::balance::subset::{Health, SubsetSelector};
 use crate::balance::unreachable::UnreachableGroups;
-use crate::balance::warm_up::WarmUp;
 use crate::caller_info::CallerInfo;
 use crate::load_report::Loads;
 use crate::metrics::{CallCounters, EndpointSetMetrics};
@@ -45,7 +44,6 @@ pub struct EndpointSet<C> {
     endpoints: Endpoints<C>,
     subset: SubsetSelector,
     outliers: OutlierDetector,
-    warm_up: WarmUp,
     slow_start: SlowStart,
     /// The weight of each group in the newest picker, in basis points.
     weights: Vec<(Arc<str>, u32)>,
@@ -71,7 +69,6 @@ impl<C: Connection> EndpointSet<C> {
             endpoints: BTreeMap::new(),
             subset: SubsetSelector::new(&caller.id),
             outliers: OutlierDetector::new(now),
-            warm_up: WarmUp::default(),
             slow_start: SlowStart::default(),
             weights: Vec::new(),
             picker_state: PickerState::default(),
@@ -152,24 +149,23 @@ impl<C: Connection> EndpointSet<C> {
         }
         let has_ejections = self.detect_outliers(now, rng);
         let has_stepped = self.slow_start.advance(now);
-        released
-            || has_ejections
-            || has_stepped
-            || self.warm_up.weights(&self.view, now) != self.weights
+        released || has_ejections || has_stepped
     }
 
     /// The time of the next call to [`EndpointSet::tick`]. Call it earlier if a connection changes
     /// or calls fail.
-    pub fn next_tick(&self, now: Instant) -> Instant {
+    pub fn next_tick(&self) -> Instant {
         let release = self.retained.next_release().into_iter();
-        let times = release.chain(self.warm_up.next_step(now));
-        let times = times.chain(self.slow_start.next_step());
+        let times = release.chain(self.slow_start.next_step());
         times.fold(self.outliers.next_check(), Instant::min)
     }
 
     /// Builds a picker from the view and the state of the connections.
     pub fn picker(&mut self, now: Instant, rng: &mut impl Rng) -> Picker<Arc<Endpoint<C>>> {
-        self.weights = self.warm_up.weights(&self.view, now);
+        let weights = self.view.groups.iter();
+        self.weights = weights
+            .map(|group| (Arc::clone(&group.name), group.weight))
+            .collect();
         let groups = self.view.groups.iter().zip(&self.weights);
         let groups = groups.map(|(group, (name, weight))| CandidateGroup {
             name: Arc::clone(name),
@@ -199,7 +195,6 @@ impl<C: Connection> EndpointSet<C> {
         let picker = picker.with_unreachable(counter).with_source(PickerSource {
             view: Arc::clone(&self.view),
             endpoints: self.endpoints.values().map(Arc::clone).collect(),
-            warming_up: self.warm_up.groups(now),
         });
         let is_split = weights.iter().filter(|(_, weight)| *weight > 0).count() > 1;
         let instances: usize = view.groups.iter().map(|group| group.instances.len()).sum();
@@ -288,7 +283,6 @@ impl<C: Connection> EndpointSet<C> {
         now: Instant,
         mut connect: impl FnMut(&Arc<str>, Option<&Arc<str>>) -> Arc<C>,
     ) {
-        self.warm_up.apply_view(&self.view, &view, now);
         self.slow_start.apply_view(&self.view, &view, now);
         self.view = view;
         let mut former = std::mem::take(&mut self.endpoints);

@@ -45,8 +45,7 @@ impl HashBuckets {
     }
 }
 
-/// The place of a group in the route's order of buckets. A group that is not in `order` comes last:
-/// during a warm-up it can still have calls.
+/// The place of a group in the route's order of buckets. A group that is not in `order` comes last.
 pub(crate) fn rank(order: &[Arc<str>], group: &str) -> usize {
     let position = order.iter().position(|name| **name == *group);
     position.unwrap_or(order.len())

@@ -42,8 +42,6 @@ pub(crate) struct PickerSource<T> {
     pub(crate) view: Arc<View>,
     /// All endpoints that this process connects to.
     pub(crate) endpoints: Box<[T]>,
-    /// Groups whose share is being raised slowly.
-    pub(crate) warming_up: Vec<Arc<str>>,
 }
 
 impl<T> Default for Picker<T> {
@@ -293,7 +291,6 @@ impl<T> Default for PickerSource<T> {
         Self {
             view: Arc::default(),
             endpoints: Box::default(),
-            warming_up: Vec::new(),
         }
     }
 }

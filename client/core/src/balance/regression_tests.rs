@@ -13,7 +13,7 @@ use crate::balance::picker_state::PickerState;
 use crate::balance::test_support::{
     CONNECTIONS_MAX, FakeConnection, config, endpoint_set, group, pick, picker, rng,
 };
-use crate::policy::{Balancing, Policy};
+use crate::policy::Balancing;
 use crate::sticky::StickyKey;
 use crate::view::GroupState::{Active, Dark, Standby};
 use crate::view::{Group, Instance, InstanceStatus, View};
@@ -78,26 +78,6 @@ fn new_endpoint_does_not_get_all_calls() {
             assert!(to_new <= most, "{to_new} of {endpoints}0, {balancing}");
         }
     }
-}
-
-#[test]
-fn cold_group_gets_its_share_in_steps() {
-    let now = Instant::now();
-    let mut endpoints = endpoint_set("", now);
-    endpoints.apply_view(view(1, 10_000), Some(1), now, FakeConnection::connected);
-    endpoints.apply_view(view(2, 0), Some(1), now, FakeConnection::connected);
-    let (mut rng, mut at, mut shares) = (rng(), now, Vec::new());
-    while at - now <= Duration::from_secs(60) {
-        let picker = endpoints.picker(at, &mut rng);
-        let share = picker.position("v2").map(|new| picker.share(new) * 100.0);
-        let share = share.unwrap().round() as u32;
-        if shares.last() != Some(&share) {
-            shares.push(share);
-        }
-        endpoints.tick(at, FakeConnection::connected, &mut rng);
-        at = endpoints.next_tick(at);
-    }
-    assert_eq!(shares, [10, 20, 30, 40, 50, 60, 70, 80, 90, 100]);
 }
 
 #[test]
@@ -175,10 +155,6 @@ fn view(revision: u64, weight: u32) -> Arc<View> {
             group("v1", weight, Standby),
             group("v2", 10_000 - weight, Dark),
         ],
-        policy: Policy {
-            warm_up: Duration::from_secs(60),
-            ..Policy::default()
-        },
         ..View::default()
     })
 }

@@ -9,7 +9,7 @@ use trimtab_proto::v1 as wire;
 
 use crate::policy::{
     BASE_EJECTION_MAX, Balancing, CONSECUTIVE_FAILURES_MAX, FallbackPolicy, OutlierPolicy, Policy,
-    SLOW_START_MAX, SUBSET_SIZE_MAX, WARM_UP_MAX,
+    SLOW_START_MAX, SUBSET_SIZE_MAX,
 };
 use crate::rules::Rules;
 use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
@@ -81,7 +81,6 @@ impl From<&wire::RoutePolicy> for Policy {
             },
             prefer_zone: policy.prefer_zone,
             subset_size: NonZeroU32::new(policy.subset_size.min(SUBSET_SIZE_MAX)),
-            warm_up: duration_from_wire(policy.warm_up).min(WARM_UP_MAX),
             slow_start: duration_from_wire(policy.slow_start).min(SLOW_START_MAX),
             outliers: outliers_from_wire(&policy.outliers.unwrap_or_default()),
         }
@@ -137,7 +136,6 @@ impl From<&Policy> for wire::RoutePolicy {
             .into(),
             prefer_zone: policy.prefer_zone,
             subset_size: policy.subset_size.map_or(0, NonZeroU32::get),
-            warm_up: Some(duration(policy.warm_up)),
             slow_start: Some(duration(policy.slow_start)),
             outliers: Some(wire::OutlierPolicy {
                 disabled: !outliers.enabled,
@@ -236,7 +234,6 @@ mod tests {
             balancing: Balancing::ConsistentHash,
             prefer_zone: true,
             subset_size: NonZeroU32::new(7),
-            warm_up: Duration::from_millis(1_500),
             slow_start: Duration::from_millis(2_500),
             outliers: OutlierPolicy {
                 enabled: false,
@@ -256,7 +253,7 @@ mod tests {
         let policy = Policy::from(&wire::RoutePolicy {
             balancing: 99,
             subset_size: u32::MAX,
-            warm_up: endless(i64::MAX),
+            slow_start: endless(i64::MAX),
             outliers: Some(wire::OutlierPolicy {
                 disabled: false,
                 consecutive_failures: u32::MAX,
@@ -267,15 +264,15 @@ mod tests {
         });
         assert_eq!(policy.balancing, Balancing::LeastLoaded);
         assert_eq!(policy.subset_size, NonZeroU32::new(SUBSET_SIZE_MAX));
-        assert_eq!(policy.warm_up, WARM_UP_MAX);
+        assert_eq!(policy.slow_start, SLOW_START_MAX);
         let outliers = policy.outliers;
         assert_eq!(outliers.consecutive_failures, CONSECUTIVE_FAILURES_MAX);
         assert_eq!(outliers.max_ejected_percent, 100);
         assert_eq!(outliers.base_ejection, BASE_EJECTION_MAX);
         let negative = Policy::from(&wire::RoutePolicy {
-            warm_up: endless(-1),
+            slow_start: endless(-1),
             ..Default::default()
         });
-        assert_eq!(negative.warm_up, Duration::ZERO);
+        assert_eq!(negative.slow_start, Duration::ZERO);
     }
 }

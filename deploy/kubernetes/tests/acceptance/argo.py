@@ -75,6 +75,9 @@ def commit_before_teardown(run):
 
 
 def way_out(run):
+    if cart.status()["phase"] != "Healthy":
+        cart.commit(run.stable)
+        cart.await_end(run, "Healthy", run.stable)
     follow_guide("Remove Argo")
     cart.await_share("main", 100)
     cart.await_pods(3)

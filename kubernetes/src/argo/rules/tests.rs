@@ -1,9 +1,12 @@
 //! Tests of the rules, one state at a time.
 
+use std::time::Duration;
+
 use serde_json::json;
+use trimtab_admin::rollout::Plan;
 use trimtab_proto::v1::{
-    Alarm, GroupWeight, Instance, InstanceDetail, InstanceOrigin, InstanceStatus, RolloutPlan,
-    RolloutTarget, Route,
+    Alarm, GroupStatus, GroupWeight, Instance, InstanceDetail, InstanceOrigin, InstanceStatus,
+    Rollout, RolloutPlan, RolloutTarget, Route,
 };
 
 use super::*;

@@ -22,7 +22,7 @@ const FALLBACK = {
 /** @param {DescribeResponse} status */
 export function policyTab({ service, route, unsupported }) {
   if (!route?.policy) return empty('No policy yet', h('p', {}, 'A service gets one with its first ready instance.'));
-  const { balancing, fallback, prefer_zone, subset_size, warm_up_ms, slow_start_ms, outliers } = route.policy;
+  const { balancing, fallback, prefer_zone, subset_size, slow_start_ms, outliers } = route.policy;
   const ejection = outliers?.enabled && [
     `After ${plural(outliers.consecutive_failures, 'failure')} in a row, `,
     `first for ${latency(outliers.base_ejection_ms)}. At most ${outliers.max_ejected_percent}% of a group`,
@@ -36,7 +36,6 @@ export function policyTab({ service, route, unsupported }) {
       ['Balancing', BALANCING[balancing] ?? label(balancing)],
       ['Zones', prefer_zone ? 'Callers prefer instances in their own zone' : 'No preference'],
       ['Connections', `To ${subset_size ? plural(subset_size, 'instance') : 'all instances'} of each group`],
-      ['Warm-up of a new group', warm_up_ms ? duration(warm_up_ms) : 'Off'],
       ['Slow start of a new instance', slow_start_ms ? duration(slow_start_ms) : 'Off'],
       ['Ejection of an instance', ejection || 'Off'],
       ['Fallback', FALLBACK[fallback] ?? label(fallback)],

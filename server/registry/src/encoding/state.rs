@@ -159,9 +159,8 @@ message!(RoutePolicy {
     2 balancing: u32 = [uint32],
     3 prefer_zone: bool = [bool],
     4 subset_size: u32 = [uint32],
-    5 warm_up: u32 = [uint32],
+    5 slow_start: u32 = [uint32],
     6 outliers: Option<Wire<OutlierPolicy>> = [message, optional],
-    7 slow_start: u32 = [uint32],
 });
 
 enumeration!(FallbackPolicy {

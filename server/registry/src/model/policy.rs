@@ -9,8 +9,6 @@ const HOUR_MS: u32 = 3_600 * SECOND_MS;
 /// The number of instances of each group that a caller connects to. 0: all. A
 /// subset larger than half of the largest service would save nothing.
 pub type SubsetSize = Count<0, 10_000>;
-/// The time in which callers raise a new group to its share. 0: at once.
-pub type WarmUp = Span<0, HOUR_MS>;
 /// The time in which callers raise a new instance to its share. 0: at once.
 pub type SlowStart = Span<0, HOUR_MS>;
 /// The number of consecutive failures that eject an instance.
@@ -31,8 +29,6 @@ pub struct RoutePolicy {
     pub prefer_zone: bool,
     /// The number of instances of each group that a caller connects to.
     pub subset_size: SubsetSize,
-    /// The time in which callers raise a new group to its share.
-    pub warm_up: WarmUp,
     /// The time in which callers raise a new instance to its share.
     pub slow_start: SlowStart,
     /// When a caller ejects an instance.

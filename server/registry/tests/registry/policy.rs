@@ -3,7 +3,7 @@
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::outcome::Effect;
 use trimtab_registry::policy::{
-    BaseEjection, ConsecutiveFailures, EjectedPercent, RoutePolicy, SubsetSize, WarmUp,
+    BaseEjection, ConsecutiveFailures, EjectedPercent, RoutePolicy, SlowStart, SubsetSize,
 };
 
 use crate::world::*;
@@ -47,15 +47,15 @@ fn a_policy_is_changed_though_nothing_is_ready() {
 fn every_number_has_its_bounds() {
     assert!(SubsetSize::new("subset_size", 0).is_ok());
     assert!(SubsetSize::new("subset_size", 10_000).is_ok());
-    assert!(WarmUp::from_millis("warm_up", 3_600_000).is_ok());
+    assert!(SlowStart::from_millis("slow_start", 3_600_000).is_ok());
     assert!(EjectedPercent::new("max_ejected_percent", 0).is_err());
     assert!(ConsecutiveFailures::new("consecutive_failures", 0).is_err());
     assert!(BaseEjection::from_millis("base_ejection", 0).is_err());
-    let refused = WarmUp::from_millis("policy.warm_up", u64::MAX).unwrap_err();
+    let refused = SlowStart::from_millis("policy.slow_start", u64::MAX).unwrap_err();
     assert!(
         refused
             .to_string()
-            .starts_with("policy.warm_up must be 0 ms to 1 h, but is")
+            .starts_with("policy.slow_start must be 0 ms to 1 h, but is")
     );
     let refused = SubsetSize::new("policy.subset_size", 10_001).unwrap_err();
     assert_eq!(

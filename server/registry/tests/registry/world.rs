@@ -373,7 +373,6 @@ pub(crate) fn every_policy() -> RoutePolicy {
         balancing: Balancing::ConsistentHash,
         prefer_zone: true,
         subset_size: Count::new("subset_size", 50).unwrap(),
-        warm_up: Span::from_millis("warm_up", 30_000).unwrap(),
         slow_start: Span::from_millis("slow_start", 20_000).unwrap(),
         outliers: OutlierPolicy {
             disabled: true,

@@ -75,15 +75,15 @@ impl Calls {
     }
 
     fn count(&mut self, context: &Context<'_>, interval: &Interval) {
-        // With a warm-up in the policy, callers raise the share of a group slowly.
-        let warm_up = context.policy.warm_up.as_millis().div_ceil(1_000) as u32;
-        let has_begun = context.elapsed > intervals_of(&context.rollout.plan, warm_up);
         let Sides { canary, control } = &interval.sides;
         if context.origin == Origin::Instances && context.metrics.canary.is_unusable {
             // With several workers on one port, a scrape counts only the calls of one of them.
             *self = Self::default();
         }
-        if !has_begun || context.is_connecting || canary.coverage.min(control.coverage) == 0.0 {
+        if context.elapsed == 0
+            || context.is_connecting
+            || canary.coverage.min(control.coverage) == 0.0
+        {
             return;
         }
         let own = canary.load.independent_calls() as f64;

@@ -86,6 +86,7 @@ impl Run {
                 Some(LoadResponse {
                     services,
                     process_id: 1,
+                    ..LoadResponse::default()
                 }),
             );
             poll

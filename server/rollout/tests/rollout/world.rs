@@ -373,6 +373,7 @@ impl Replica {
         LoadResponse {
             services: totals.collect(),
             process_id: self.process_id,
+            ..LoadResponse::default()
         }
     }
 }

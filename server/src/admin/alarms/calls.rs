@@ -14,7 +14,6 @@ use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
-use trimtab_registry::policy::WarmUp;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
@@ -178,8 +177,7 @@ impl<'a> Calls<'a> {
         let groups = load.groups.keys().filter(|called| called.is_some());
         let all = groups.map(|called| load.by_weight(called, Load::independent_calls));
         let all = all.fold(0, u64::saturating_add);
-        // With warm-up, the share of a new group grows slowly.
-        if all == 0 || view.route.policy.warm_up != WarmUp::default() {
+        if all == 0 {
             return Vec::new();
         }
         let shares = view.groups.iter().filter_map(|(group, _)| {

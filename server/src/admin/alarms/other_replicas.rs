@@ -1,11 +1,12 @@
 //! Asks all replicas for the alarms about services that only they know.
 
 use trimtab_proto::internal::v1::{AlarmsRequest, AlarmsResponse};
+use trimtab_proto::v1::Severity;
 use trimtab_registry::name::ServiceName;
 
 use crate::admin::alarms::{certificates, mass_expiry, sources};
 use crate::admin::sources::statuses;
-use crate::raft::transport::requests::{ASK_TIMEOUT, Client};
+use crate::raft::transport::query::ASK_TIMEOUT;
 use crate::replica::context::Context;
 
 /// The answer of this replica.
@@ -16,10 +17,11 @@ pub(crate) fn answer(
 ) -> AlarmsResponse {
     AlarmsResponse {
         mass_expiries: mass_expiry::own_of(context, services),
-        certificate_severity: with_certificates
-            .then(|| certificates::highest_severity(context))
-            .unwrap_or_default()
-            .into(),
+        certificate_severity: if with_certificates {
+            certificates::highest_severity(context).into()
+        } else {
+            Severity::Unspecified.into()
+        },
         silent_sources: statuses(context, sources::is_silent),
     }
 }
@@ -31,15 +33,10 @@ pub(crate) async fn collect(
     with_certificates: bool,
 ) -> AlarmsResponse {
     let request = AlarmsRequest {
-        cluster_id: context.peers.own().cluster_id,
         services: services.iter().map(ToString::to_string).collect(),
         with_certificates,
     };
-    let call = |mut client: Client| {
-        let request = request.clone();
-        async move { client.alarms(request).await }
-    };
-    let answers = context.peers.ask_all(ASK_TIMEOUT, call).await;
+    let answers = context.peers.ask_all(ASK_TIMEOUT, &request).await;
     let mut all = answer(context, services, with_certificates);
     for answer in answers.into_iter().filter_map(|(_, answer)| answer) {
         all.mass_expiries.extend(answer.mass_expiries);

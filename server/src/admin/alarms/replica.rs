@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::printable::quoted;
 
 use super::{alarm, certificates, command, of_replica, other_clusters};
 use crate::raft::status::ConsensusStatus;
@@ -24,7 +25,8 @@ pub(crate) fn local(context: &Context) -> Vec<Alarm> {
         .chain(overloaded(context))
         .chain(disk_slow(context))
         .chain(bridge_fails(context))
-        .chain(webhook_fails(context));
+        .chain(webhook_fails(context))
+        .chain(tasks_fail(context));
     alarms.chain(certificates::of_own_files(context)).collect()
 }
 
@@ -39,7 +41,11 @@ pub(in crate::admin) fn for_services(context: &Context, possibly_stale: bool) ->
         disk_slow(context),
         near_quota(consensus.snapshot_bytes),
     ];
-    alarms.into_iter().flatten().collect()
+    alarms
+        .into_iter()
+        .flatten()
+        .chain(tasks_fail(context))
+        .collect()
 }
 
 fn stale(id: u64) -> Alarm {
@@ -105,6 +111,24 @@ fn webhook_fails(context: &Context) -> Option<Alarm> {
         action: command("trimtab cluster test-webhook"),
         ..of_replica(id, AlarmKind::WebhookFails, message)
     })
+}
+
+fn tasks_fail(context: &Context) -> impl Iterator<Item = Alarm> {
+    let id = context.id;
+    context
+        .task_failures
+        .recent()
+        .into_iter()
+        .map(move |(task, panic)| {
+            let message = format!(
+                "the task {task} of replica {id} has panicked, and was restarted: {}",
+                quoted(&panic)
+            );
+            Alarm {
+                advice: "Please report this, with the log of that replica".to_owned(),
+                ..of_replica(id, AlarmKind::TaskFails, message)
+            }
+        })
 }
 
 fn overloaded(context: &Context) -> Option<Alarm> {

@@ -144,8 +144,8 @@ impl Feed {
         let accepts_gzip = headers
             .get(ACCEPT_ENCODING)
             .is_some_and(|value| value.to_str().is_ok_and(|value| value.contains("gzip")));
-        let is_new = !fetch.has_list() && program == SPRING_CLIENT;
-        let is_empty = state.list.services().next().is_none();
+        let is_new = uses_cookie && !fetch.has_list() && program == SPRING_CLIENT;
+        let is_empty = !state.list.has_eureka_instances();
         let response = self
             .check(&fetch, &name, is_new, is_empty)
             .and_then(|()| state.respond(&mut fetch, wanted, format, accepts_gzip));
@@ -184,7 +184,8 @@ impl Feed {
     /// Refuses a request if this replica's list may be worse than the one that the client has.
     /// After an error a client keeps its list, and tries another replica.
     ///
-    /// `is_new`: the client is known to have no list, so any list is better than none.
+    /// `is_new`: the client is known to have no list, so any list is better than none. `is_empty`:
+    /// no instance of Eureka is listed.
     fn check(&self, fetch: &Fetch, name: &str, is_new: bool, is_empty: bool) -> Result<(), Status> {
         let context = &self.context;
         context.require_caught_up()?;
@@ -192,15 +193,14 @@ impl Feed {
             return Ok(());
         }
         let refuse = |reason| Err(Status::unavailable(format!("{reason}; keep the last list")));
-        if fetch.has_list() && context.possibly_stale() {
+        if context.possibly_stale() {
             return refuse("this replica has no leader, so its list may be old");
         }
-        let has_this_list = fetch.returned.is_some()
-            || !fetch.has_cookie && context.callers.has_served(self.audience, name);
-        if has_this_list {
+        if fetch.returned.is_some() {
             return Ok(());
         }
-        if fetch.has_list() {
+        let has_this_list = !fetch.has_cookie && context.callers.has_served(self.audience, name);
+        if fetch.has_list() && !has_this_list {
             self.first_minute.note_earlier_client();
         }
         // In a new installation no client has an older list, so none needs to wait.

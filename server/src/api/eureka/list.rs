@@ -127,6 +127,15 @@ impl List {
         self.applications.keys()
     }
 
+    /// Whether an entry has registered by Eureka's API, here or in the old Eureka.
+    pub(super) fn has_eureka_instances(&self) -> bool {
+        let mut entries = self.applications.values().flat_map(BTreeMap::values);
+        entries.any(|entry| match &entry.member {
+            Member::Registered(instance) => mapping::is_of_eureka(instance),
+            Member::Imported(_) => true,
+        })
+    }
+
     /// Replaces the entries of a service. `None` removes the service.
     pub(super) fn set(&mut self, service: &ServiceName, new: Option<Application>) {
         let mut old = self.applications.remove(service).unwrap_or_default();

@@ -28,7 +28,8 @@ use crate::replica::errors::{from_invalid, unexpected_outcome};
 /// Tells the drains of this API from those of operators.
 const DRAIN_REASON: &str = "its status was set by Eureka's API";
 
-/// Centuries. So the guess of a client without TLS loses against each other one.
+/// Of two guessed routes, the one with the earlier time wins. This is added to the time of a client
+/// without TLS. It is several centuries, so such a guess loses against each other one.
 const PLAIN_TEXT_LATER_MS: u64 = 1 << 44;
 
 #[derive(Debug)]

@@ -36,11 +36,14 @@ impl HealthService {
     /// The result of the check with this name. The protocol calls the name a service.
     fn status(&self, check: &str) -> ServingStatus {
         let ready = match self {
-            Self::Member(context) if is_ready(context) => Some(context),
+            Self::Member(context) if context.require_ready().is_ok() => Some(context),
             Self::Member(_) | Self::Bootstrapping => None,
         };
         let passes = match check {
-            "liveness" => true,
+            "liveness" => match self {
+                Self::Member(context) => context.handle.health().borrow().is_live(),
+                Self::Bootstrapping => true,
+            },
             "" | "readiness" => ready.is_some(),
             "quorum" => ready.is_some_and(|context| !context.possibly_stale()),
             _ => return ServingStatus::ServiceUnknown,
@@ -70,13 +73,6 @@ impl HealthService {
             }
         }
     }
-}
-
-/// Whether the replica serves views to callers.
-fn is_ready(context: &Context) -> bool {
-    context.require_serving().is_ok()
-        && context.require_settled().is_ok()
-        && !context.stop.is_cancelled()
 }
 
 fn response(status: ServingStatus) -> HealthCheckResponse {

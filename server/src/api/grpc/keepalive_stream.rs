@@ -18,6 +18,7 @@ use crate::api::grpc::lease_cache::LeaseCache;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::lease::keepalive::StreamId;
+use crate::raft::health::Health;
 use crate::raft::serving::Serving;
 use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
@@ -52,7 +53,7 @@ pub(super) struct Session {
     /// Whether the drained leases may have changed.
     has_new_drains: bool,
     revoked: RevokedUpdates,
-    serving: watch::Receiver<Serving>,
+    health: watch::Receiver<Health>,
     ended: bool,
 }
 
@@ -88,7 +89,7 @@ impl Session {
             sent_drained: None,
             has_new_drains: true,
             revoked: RevokedUpdates::new(&context),
-            serving: context.handle.serving(),
+            health: context.handle.health(),
             context,
             client,
             permit,
@@ -118,7 +119,7 @@ impl Session {
                     () = stop.cancelled() => {}
                     () = leaving.cancelled() => {}
                     // The first keepalives pass, because the instance may reach no other replica.
-                    _ = self.serving.wait_for(|serving| *serving != Serving::Yes), if has_leases => {}
+                    _ = self.health.wait_for(|health| health.serving != Serving::Yes), if has_leases => {}
                 }
             };
             tokio::select! {
@@ -137,7 +138,7 @@ impl Session {
                 // wakes.
                 Ok(()) = self.notices.changed(), if has_leases => {
                     let retire = self.newly_retiring();
-                    let reused = self.context.keepalives.reused(self.leases.keys());
+                    let reused = self.context.keepalives.with_reused_address(self.leases.keys());
                     let keepalive_now: Vec<LeaseRef> = reused.iter().map(convert::lease_ref).collect();
                     self.has_new_drains = true;
                     let drained = self.new_drains();

@@ -7,13 +7,13 @@ use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::install_snapshot_request::Part;
 use trimtab_proto::internal::v1::peer_server::Peer;
+use trimtab_proto::internal::v1::query_request::Query;
+use trimtab_proto::internal::v1::query_response::Answer;
 use trimtab_proto::internal::v1::{
-    AcksRequest, AcksResponse, AlarmsRequest, AlarmsResponse, ForwardKeepalivesRequest,
-    ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
-    InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
-    LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse, ReportFailureRequest, ReportFailureResponse, RolloutCheckpointsRequest,
-    RolloutCheckpointsResponse, Voter,
+    AcksRequest, AcksResponse, ForwardKeepalivesRequest, ForwardKeepalivesResponse,
+    HeartbeatRequest, HeartbeatResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
+    InstallSnapshotResponse, QueryRequest, QueryResponse, RaftRequest, RaftResponse,
+    ReplicaStatusResponse, RolloutCheckpointsResponse, Voter,
 };
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::instance::LeaseKey;
@@ -55,6 +55,59 @@ impl PeerService {
             closing,
             connection_limit,
         }
+    }
+
+    async fn answer(&self, query: Query) -> Result<Answer, Status> {
+        let context = &self.context;
+        Ok(match query {
+            Query::Acks(request) => Answer::Acks(self.acks(request).await?),
+            Query::Load(request) => {
+                let (now, services) =
+                    (context.started.elapsed(), service_names(&request.services)?);
+                Answer::Load(if request.all_groups {
+                    context.reports.active_groups(now)
+                } else {
+                    context.reports.totals(now, &services, request.table())
+                })
+            }
+            Query::Alarms(request) => {
+                let services = service_names(&request.services)?;
+                Answer::Alarms(other_replicas::answer(
+                    context,
+                    &services,
+                    request.with_certificates,
+                ))
+            }
+            Query::Checkpoints(request) => {
+                let ids = &request.ids[..request.ids.len().min(OPEN_ROLLOUTS_MAX)];
+                let checkpoints = rollouts::own_checkpoints(context, ids);
+                Answer::Checkpoints(RolloutCheckpointsResponse { checkpoints })
+            }
+            Query::Status(_) => Answer::Status(ReplicaStatusResponse {
+                status: Some(own_status(context).await),
+                alarms: replica::local(context),
+            }),
+            Query::Clients(request) => {
+                Answer::Clients(clients::own(context, request.plain_text_only))
+            }
+        })
+    }
+
+    async fn acks(&self, request: AcksRequest) -> Result<AcksResponse, Status> {
+        let services = service_names(&request.services)?;
+        if let Ok(service) = request.dependencies_of.parse() {
+            return Ok(AcksResponse {
+                dependencies: self.context.callers.dependencies(&service),
+                ..AcksResponse::default()
+            });
+        }
+        let collector = &self.context.ack_collector;
+        Ok(if request.route_revisions.is_empty() {
+            collector.confirmed(&services, request.when_confirmed).await;
+            collector.own_acks(&services).await
+        } else {
+            collector.own_counts(&services, &request.route_revisions)
+        })
     }
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
@@ -164,85 +217,42 @@ impl Peer for PeerService {
                 self.context.id
             )));
         };
-        lessor.lock().broken(via, &broken);
+        lessor.lock().on_stream_closed(via, &broken);
         Ok(Response::new(ForwardKeepalivesResponse {
             lost: lost.iter().map(convert::lease_ref).collect(),
         }))
     }
 
-    async fn poll(&self, request: Request<PollRequest>) -> Result<Response<PollResponse>, Status> {
-        let request = request.into_inner();
-        self.check_cluster(request.cluster_id)?;
-        let is_stopping = self.context.stop.is_cancelled();
-        Ok(Response::new(
-            self.context.poller.answer(&request, is_stopping),
-        ))
-    }
-
-    async fn acks(&self, request: Request<AcksRequest>) -> Result<Response<AcksResponse>, Status> {
-        let request = request.into_inner();
-        self.check_cluster(request.cluster_id)?;
-        let services = service_names(&request.services)?;
-        if let Ok(service) = request.dependencies_of.parse() {
-            return Ok(Response::new(AcksResponse {
-                dependencies: self.context.callers.dependencies(&service),
-                ..AcksResponse::default()
-            }));
-        }
-        let collector = &self.context.ack_collector;
-        Ok(Response::new(if request.route_revisions.is_empty() {
-            collector.confirmed(&services, request.when_confirmed).await;
-            collector.own_acks(&services).await
-        } else {
-            collector.own_counts(&services, &request.route_revisions)
-        }))
-    }
-
-    async fn load(&self, request: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
-        let request = request.into_inner();
-        self.check_cluster(request.cluster_id)?;
-        let services = service_names(&request.services)?;
-        let now = self.context.started.elapsed();
-        let reports = &self.context.reports;
-        Ok(Response::new(if request.all_groups {
-            reports.active_groups(now)
-        } else {
-            reports.totals(now, &services, request.table())
-        }))
-    }
-
-    async fn rollout_checkpoints(
+    async fn heartbeat(
         &self,
-        request: Request<RolloutCheckpointsRequest>,
-    ) -> Result<Response<RolloutCheckpointsResponse>, Status> {
-        let request = request.into_inner();
-        self.check_cluster(request.cluster_id)?;
-        let ids = &request.ids[..request.ids.len().min(OPEN_ROLLOUTS_MAX)];
-        let checkpoints = rollouts::own_checkpoints(&self.context, ids);
-        Ok(Response::new(RolloutCheckpointsResponse { checkpoints }))
-    }
-
-    async fn report_failure(
-        &self,
-        request: Request<ReportFailureRequest>,
-    ) -> Result<Response<ReportFailureResponse>, Status> {
+        request: Request<HeartbeatRequest>,
+    ) -> Result<Response<HeartbeatResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?;
-        let request = request.into_inner();
+        let (mut request, context) = (request.into_inner(), &self.context);
         client.require_replica(request.from_replica)?;
         self.check_cluster(request.cluster_id)?;
-        self.context.poller.record_failure(request);
-        Ok(Response::new(ReportFailureResponse {}))
+        if let Some(failure) = request.failure.take() {
+            context.peers.record_failure(request.from_replica, failure);
+        }
+        Ok(Response::new(HeartbeatResponse {
+            is_stopping: context.stop.is_cancelled(),
+            leader_if_current: context.handle.leader_if_current(),
+            cluster_version: SUPPORTED,
+            ..context.poller.answer(&request)
+        }))
     }
 
-    async fn alarms(
+    async fn query(
         &self,
-        request: Request<AlarmsRequest>,
-    ) -> Result<Response<AlarmsResponse>, Status> {
+        request: Request<QueryRequest>,
+    ) -> Result<Response<QueryResponse>, Status> {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
-        let services = service_names(&request.services)?;
-        let own = other_replicas::answer(&self.context, &services, request.with_certificates);
-        Ok(Response::new(own))
+        let unknown = || Status::unimplemented("this release does not know the query");
+        let answer = self.answer(request.query.ok_or_else(unknown)?).await?;
+        Ok(Response::new(QueryResponse {
+            answer: Some(answer),
+        }))
     }
 
     async fn identify(
@@ -282,28 +292,6 @@ impl Peer for PeerService {
             voters: voters.collect(),
             applied_index,
             cluster_version: SUPPORTED,
-        }))
-    }
-
-    async fn list_own_clients(
-        &self,
-        request: Request<ListOwnClientsRequest>,
-    ) -> Result<Response<ListOwnClientsResponse>, Status> {
-        let request = request.into_inner();
-        self.check_cluster(request.cluster_id)?;
-        let clients = clients::own(&self.context, request.plain_text_only);
-        Ok(Response::new(clients))
-    }
-
-    async fn replica_status(
-        &self,
-        request: Request<ReplicaStatusRequest>,
-    ) -> Result<Response<ReplicaStatusResponse>, Status> {
-        self.check_cluster(request.into_inner().cluster_id)?;
-        Ok(Response::new(ReplicaStatusResponse {
-            status: Some(own_status(&self.context).await),
-            alarms: replica::local(&self.context),
-            leader_if_current: self.context.handle.leader_if_current(),
         }))
     }
 }

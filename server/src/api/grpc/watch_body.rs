@@ -92,7 +92,7 @@ impl Session {
             permit,
             leaving,
             revoked: RevokedUpdates::new(&context),
-            sent_cut_off: context.server_state.has_no_leader(),
+            sent_cut_off: context.server_state.is_cut_off(),
             context,
             has_sent: false,
             requests: watch_requests(body, REQUEST_BYTES_MAX),
@@ -144,22 +144,22 @@ impl Session {
             let revoked = watch_response::Kind::Revoked(revoked);
             self.answers.push_back(Update::own(revoked));
         }
-        let no_leader = self.context.server_state.has_no_leader();
+        let is_cut_off = self.context.server_state.is_cut_off();
         if let Some(answer) = self.answers.pop_front() {
-            self.sent_cut_off = no_leader;
-            return Poll::Ready(answer.framed(no_leader));
+            self.sent_cut_off = is_cut_off;
+            return Poll::Ready(answer.framed(is_cut_off));
         }
-        if no_leader != self.sent_cut_off {
-            self.sent_cut_off = no_leader;
+        if is_cut_off != self.sent_cut_off {
+            self.sent_cut_off = is_cut_off;
             let nothing_else = WatchResponse {
                 kind: None,
-                possibly_stale: no_leader,
+                possibly_stale: is_cut_off,
             };
             return Poll::Ready(convert::frame(&nothing_else));
         }
         self.stream
             .poll_update(wakes)
-            .map(|update| update.framed(no_leader))
+            .map(|update| update.framed(is_cut_off))
     }
 }
 

@@ -88,6 +88,6 @@ async fn forward(
 
 /// `/readyz`. It does not need a quorum, because reads continue without one.
 pub(super) async fn readiness(State(context): State<Context>) -> Result<&'static str, HttpError> {
-    context.require_serving()?;
+    context.require_ready()?;
     Ok("ok\n")
 }

@@ -5,5 +5,4 @@
 //! codes, and the replica classifies them.
 
 pub mod config;
-mod hangs;
 pub(super) mod reader;

@@ -18,7 +18,6 @@ use std::time::Duration;
 use axum::Router;
 use futures_util::{StreamExt, TryStreamExt};
 use http::{Request, Response};
-use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -31,7 +30,7 @@ use tracing::{info, warn};
 use trimtab_proto::xds::v1::ExportMetricsServiceRequest;
 use trimtab_tls::Identity;
 
-use super::call_stats::reader::Reader;
+use super::call_stats::reader;
 use super::codec;
 use super::load_reports::LoadReports;
 use super::session::{Session, SharedState};
@@ -42,6 +41,7 @@ use crate::auth::client_connection::ClientConnection;
 use crate::net::bind::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
+use crate::raft::health::Health;
 use crate::raft::serving::Serving;
 use crate::replica::context::Context;
 
@@ -77,7 +77,6 @@ impl XdsServer {
 
     pub async fn run(self, acceptor: Acceptor, context: Context) {
         let (address, stop) = (self.address, context.stop.clone());
-        let mut no_leader = context.no_leader.clone();
         let mut bound = Some(self);
         stop.run_until_cancelled(caught_up(&context)).await;
         while !stop.is_cancelled() {
@@ -96,9 +95,11 @@ impl XdsServer {
                     continue;
                 }
             }
-            if *no_leader.borrow() && !stop.is_cancelled() {
+            if context.is_cut_off() && !stop.is_cancelled() {
                 info!(%address, "no leader: closed for {CLOSED_FOR:?}, so that xDS clients look for another replica");
-                let has_leader = no_leader.wait_for(|has_no_leader| !has_no_leader);
+                let has_leader = context
+                    .handle
+                    .wait_for_health(|health| !health.is_cut_off());
                 stop.run_until_cancelled(timeout(CLOSED_FOR, has_leader))
                     .await;
             }
@@ -122,29 +123,22 @@ async fn caught_up(context: &Context) {
 
 /// Waits until this replica can serve, or until it cannot.
 async fn until_serving(context: &Context, can_serve: bool) {
-    let mut serving = context.handle.serving();
-    // It cannot fail, because `context` has the sender.
-    let _ = serving
-        .wait_for(|serving| (*serving == Serving::Yes) == can_serve)
-        .await;
+    let is_so = |health: &Health| (health.serving == Serving::Yes) == can_serve;
+    context.handle.wait_for_health(is_so).await;
 }
 
 /// Waits until clients should connect to another replica: this one lost the leader, or has served
 /// for [`SERVED_FOR`] without one. Never returns for a single replica.
 async fn should_close(context: &Context) {
-    let mut no_leader = context.no_leader.clone();
+    let handle = &context.handle;
     loop {
-        let has_no_leader = *no_leader.borrow_and_update();
-        let changed = if has_no_leader {
-            timeout(SERVED_FOR, no_leader.changed()).await
+        if context.is_cut_off() {
+            let is_back = handle.wait_for_health(|health| !health.is_cut_off());
+            let _ = timeout(SERVED_FOR, is_back).await;
         } else {
-            Ok(no_leader.changed().await)
-        };
-        if let Ok(Err(_)) = changed {
-            // Raft has stopped, and the replica is stopping.
-            return context.stop.cancelled().await;
+            handle.wait_for_health(Health::is_cut_off).await;
         }
-        if *no_leader.borrow() && !context.peers.ids().is_empty() {
+        if context.is_cut_off() && !context.peers.ids().is_empty() {
             return;
         }
     }
@@ -156,7 +150,6 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
     let snapshots = Arc::new(SnapshotCache::default());
     let service = Service {
         closing: closing.clone(),
-        call_stats: Arc::default(),
         shared: SharedState {
             started: context.started,
             new_until: context.new_until,
@@ -195,7 +188,6 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
 struct Service {
     shared: SharedState,
     closing: CancellationToken,
-    call_stats: Arc<Mutex<Reader>>,
 }
 
 impl Service {
@@ -212,10 +204,8 @@ impl Service {
 
     fn count(&self, client: &ClientConnection, export: &ExportMetricsServiceRequest) {
         let (shared, now) = (&self.shared, self.shared.started.elapsed());
-        let report = self
-            .call_stats
-            .lock()
-            .read(now, export, |service| shared.views.latest(service));
+        let latest = |service: &_| shared.views.latest(service);
+        let report = reader::read(now, export, &mut shared.reports.hang_limits.lock(), latest);
         shared
             .reports
             .report(now, client.identity().map(Identity::as_str), report.loads);

@@ -12,9 +12,9 @@ use trimtab_registry::rule::Rules;
 use trimtab_registry::view::ServiceView;
 
 use super::names::{self, Chosen, Transport};
-use super::ramp::STEPS;
 use super::resources::{self, ClusterPolicy, Member, Resource, Weighting};
 use super::routing::{Details, Routing, Shares};
+use super::slow_start::STEPS;
 use super::zone_preference;
 use crate::views::fallback::{Coverage, CoveredGroup, Level};
 

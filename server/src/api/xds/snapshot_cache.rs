@@ -12,7 +12,7 @@ use trimtab_registry::view::ServiceView;
 
 use crate::api::xds::host_resolver::{HostResolver, Resolution};
 use crate::api::xds::node_info::ClientInfo;
-use crate::api::xds::ramp::Ramp;
+use crate::api::xds::slow_start::SlowStart;
 use crate::api::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
 use crate::callers::program::Feature;
 use crate::views::encoded_view::Published;
@@ -33,7 +33,7 @@ pub(super) struct SnapshotCache {
 /// What all snapshots of a service share. It lives while a stream follows the service.
 #[derive(Debug, Default)]
 pub(super) struct FollowedService {
-    ramp: Ramp,
+    slow_start: SlowStart,
     /// The zones of the instances, and the revision of their view.
     zones: (u64, BTreeSet<String>),
 }
@@ -44,7 +44,7 @@ struct CachedSnapshot {
     snapshot: Weak<ServiceSnapshot>,
     /// The round of lookups for the service. `None` without host names.
     round: Option<u64>,
-    /// When the next step of a ramp replaces it.
+    /// When the next step of a slow start replaces it.
     expires: Option<Duration>,
     has_alarm: bool,
 }
@@ -103,9 +103,9 @@ impl SnapshotCache {
         };
         let (zone, expires) = {
             let mut followed = followed.lock();
-            followed.ramp.follow(view, now);
+            followed.slow_start.follow(view, now);
             let zone = followed.preferred_zone(view, &client.zone);
-            (zone, followed.ramp.next_step(view, now))
+            (zone, followed.slow_start.next_step(view, now))
         };
         // The lock makes other streams wait instead of building the same snapshot.
         let key = (view.service.clone(), audience, zone.map(str::to_owned));
@@ -123,16 +123,13 @@ impl SnapshotCache {
             };
         }
         let (has_names, is_complete) = (Cell::new(false), Cell::new(true));
-        let (ramped, steps) = {
-            let ramp = &followed.lock().ramp;
-            (ramp.view_at(view, now), ramp.steps_at(view, now))
-        };
+        let steps = followed.lock().slow_start.steps_at(view, now);
         let preferences = Preferences {
             zone,
             steps,
             has_alarm,
         };
-        let snapshot = ServiceSnapshot::of(&ramped, audience, &preferences, |address| {
+        let snapshot = ServiceSnapshot::of(view, audience, &preferences, |address| {
             let (found, is_name) = self.hosts.find(&view.service, address);
             has_names.set(has_names.get() || is_name);
             match found {

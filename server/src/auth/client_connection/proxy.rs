@@ -39,7 +39,7 @@ impl ClientConnection {
     }
 }
 
-/// Of two values, the browser may have sent one.
+/// A repeated header is refused, because the browser may have forged one of the values.
 fn only<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next().filter(|_| values.next().is_none())?;

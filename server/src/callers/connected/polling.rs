@@ -86,7 +86,7 @@ impl Table {
 
     /// Updates the numbers for which commands wait if this replica is lost.
     fn count_polling(&mut self, services: BTreeSet<ServiceName>) {
-        let origin = Origin::from(CALLER_KIND);
+        let origin = Origin::Eureka;
         for service in services {
             let lists = self
                 .eureka

@@ -54,7 +54,10 @@ impl Cookieless {
         });
         if fetch.scope == Scope::All && fetch.sent.is_some() {
             // This list replaces that of the client which has just asked for a delta.
-            let delta = (host.requests.iter()).rposition(|request| request.awaits_full_fetch(now));
+            let recent = host.requests.iter().enumerate().rev();
+            let mut recent = recent.take_while(|(_, request)| now < request.at + FULL_FETCH_WITHIN);
+            let delta =
+                recent.find_map(|(at, request)| request.awaits_full_fetch(now).then_some(at));
             self.requests -= usize::from(delta.and_then(|at| host.requests.remove(at)).is_some());
         }
         host.requests.push_back(Request {
@@ -63,7 +66,10 @@ impl Cookieless {
             fetch,
         });
         self.requests += 1;
-        host.update(now);
+        // An update reads all requests of the host, so it is otherwise left to `expire`.
+        if host.requests.len() == 1 {
+            host.update(now);
+        }
     }
 
     /// Removes the request whose cookie has returned. Returns its time and its response.

@@ -4,6 +4,7 @@ use trimtab_registry::name::ServiceName;
 
 use super::*;
 use crate::callers::cluster_acks::{Acks, ClusterAcks};
+use crate::callers::counts::Origin;
 use crate::callers::wait_after_loss::Returned;
 
 fn catalog() -> ServiceName {
@@ -16,8 +17,12 @@ fn at(seconds: u64) -> Duration {
 
 fn counts(clients: u32, xds: u32) -> CallerCounts {
     let mut counts = CallerCounts::default();
-    counts.update(&catalog(), &"".into(), |_| clients);
-    counts.update(&catalog(), &"shop (gRPC Go 1.80)".into(), |_| xds);
+    counts.update(&catalog(), &Origin::Crate, |_| clients);
+    counts.update(
+        &catalog(),
+        &Origin::Xds("shop (gRPC Go 1.80)".into()),
+        |_| xds,
+    );
     counts
 }
 
@@ -175,4 +180,21 @@ fn refused_callers_count_once_however_often_they_retry() {
     assert_eq!(complete_at(&lost, 100, counts(809, 0)), Some(108));
     lost.record_own(at(200), Cause::ShedXds, &CallerCounts::default());
     assert_eq!(complete_at(&lost, 200, counts(1_500, 0)), Some(350));
+}
+
+#[test]
+fn teardown_waits_for_lost_eureka_callers_only_as_long_as_they_need() {
+    let mut expected = CallerCounts::default();
+    expected.update(&catalog(), &Origin::Eureka, |_| 1);
+    let waits_after = |seconds| {
+        let loss = Loss {
+            cause: Cause::Stopped,
+            age: at(seconds),
+            expected: expected.clone(),
+            ..Loss::default()
+        };
+        loss.doubt(&CallerCounts::default(), Returned::ByTime)
+            .is_some()
+    };
+    assert_eq!([69, 70].map(waits_after), [true, false]);
 }

@@ -52,6 +52,6 @@ fn new_leader_does_not_wait_longer_for_an_instance_whose_address_is_reused() {
         leader.pass(GRACE);
         leader.settle();
         assert_eq!(leader.status(&old), None);
-        assert!(leader.leases.reused().is_empty());
+        assert!(leader.leases.with_reused_address().is_empty());
     }
 }

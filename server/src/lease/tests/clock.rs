@@ -7,7 +7,7 @@ use super::*;
 fn in_office(leader: &Leader, settings: LeaseSettings) -> (Lessor, Registry) {
     let mut judge = Lessor::new(settings);
     judge.restored(&leader.registry);
-    judge.leads_in(Some(TERM));
+    judge.set_leader_term(Some(TERM));
     (judge, leader.registry.clone())
 }
 
@@ -17,7 +17,7 @@ fn repeated_role_change_of_one_term_grants_one_ttl() {
     leader.register_many("catalog", 2);
     let (mut judge, mut registry) = in_office(&leader, LeaseSettings::default());
     for _ in 0..152 {
-        judge.leads_in(Some(TERM));
+        judge.set_leader_term(Some(TERM));
         step(&mut judge, &mut registry);
     }
     assert_eq!(judge.counts(), (0, 0));
@@ -48,7 +48,7 @@ fn late_check_expires_nothing() {
     let keys = leader.register_many("catalog", 2);
     let mut judge = Lessor::default();
     judge.restored(&leader.registry);
-    judge.leads_in(Some(TERM));
+    judge.set_leader_term(Some(TERM));
     for _ in 0..99 {
         assert!(judge.propose(STEP).is_none());
     }

@@ -260,7 +260,7 @@ fn rolling_restart_by_kill_starts_no_protection() {
         // The instance is killed, and its stream breaks. Another instance replaces it.
         let dead = alive[i].clone();
         let broken = std::slice::from_ref(&dead);
-        leader.leases.broken(leader.now, HERE, broken);
+        leader.leases.on_stream_closed(leader.now, HERE, broken);
         alive[i] = leader.register_in(["a", "b", "c"][i / 4], "catalog", &format!("new{i}"));
         leader.live(&alive, 8 * SECOND);
         assert!(leader.mass_expiries().is_empty());
@@ -274,7 +274,7 @@ fn replaced_instances_with_new_ids_start_no_protection() {
     let mut leader = Leader::new();
     let old = leader.register_many("catalog", 6);
     leader.renew(&old);
-    leader.leases.broken(leader.now, HERE, &old);
+    leader.leases.on_stream_closed(leader.now, HERE, &old);
     let ids = (0..6).map(|i| format!("new{i}"));
     let new: Vec<LeaseKey> = ids.map(|id| leader.register("catalog", &id)).collect();
     leader.live(&new, TTL);

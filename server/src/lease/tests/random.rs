@@ -164,7 +164,7 @@ proptest! {
                     oracle.renew(leader.now, &keys[i]);
                 }
                 Step::Break(i, via) => {
-                    leader.leases.broken(leader.now, via, &keys[i..=i]);
+                    leader.leases.on_stream_closed(leader.now, via, &keys[i..=i]);
                     if let Some(truth) = oracle.leases.get_mut(&keys[i]) {
                         truth.broken = truth.broken.or(Some(leader.now));
                     }

@@ -15,6 +15,7 @@ use crate::raft::membership::Member;
 use crate::raft::node::{is_for_all, read_message};
 use crate::raft::request::Input;
 use crate::raft::storage::records::Identity;
+use crate::raft::transport::AnswerTo;
 
 /// Attempts to queue a received snapshot, [`RETRY_PAUSE`] apart.
 const INSTALL_ATTEMPTS: u32 = 100;
@@ -69,7 +70,12 @@ impl Handle {
             address: request.from_address,
             disk_id: request.from_disk,
         };
-        self.inner.peers.meet(from, contact, is_new && !leads);
+        let answer = if is_new && !leads {
+            AnswerTo::AnyDisk
+        } else {
+            AnswerTo::KnownDisk
+        };
+        self.inner.peers.learn_address(from, contact, answer);
         let input = Input::Step {
             from_disk: request.from_disk,
             messages,

@@ -51,13 +51,13 @@ impl Replica {
     }
 
     pub fn is_only_voter(&self) -> bool {
-        self.roles().voters == [self.id()] && !self.members.is_between()
+        self.roles().voters == [self.id()] && !self.members.is_joint()
     }
 
     /// Whether a change of members is in progress. A new leader may not know it exactly.
     pub fn is_changing(&self) -> bool {
         self.node.raft.has_pending_conf()
-            || self.members.is_between()
+            || self.members.is_joint()
             || self.unconfirmed_change.is_some()
     }
 
@@ -313,13 +313,11 @@ impl Replica {
     /// its first entry is enough: it follows all changes that the leader had applied.
     pub(super) fn confirm_change(&mut self, effects: &mut Effects) {
         let leads = self.role() == Role::Leader;
-        let is_between = self.members.is_between();
+        let is_joint = self.members.is_joint();
         let applied = self.applied();
         match &mut self.unconfirmed_change {
             Some(_) if !leads => self.unconfirmed_change = None,
-            Some(unconfirmed_change)
-                if unconfirmed_change.confirmed_by.is_none() && !is_between =>
-            {
+            Some(unconfirmed_change) if unconfirmed_change.confirmed_by.is_none() && !is_joint => {
                 let mut message = Message::default();
                 message.set_msg_type(MessageType::MsgPropose);
                 message.from = self.node.raft.id;

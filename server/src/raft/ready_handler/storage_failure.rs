@@ -75,7 +75,7 @@ enum ReopenError {
 
 impl From<StorageError> for ReopenError {
     fn from(error: StorageError) -> Self {
-        if error.may_pass() {
+        if error.is_transient() {
             Self::Retry(error)
         } else {
             Self::Fatal(FatalError::Storage(error.to_string()))
@@ -102,7 +102,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// Handles an error of the storage. If the disk failed, this replica leaves consensus until it
     /// works again.
     pub(super) fn store_failed(&mut self, error: &StorageError) -> Result<(), FatalError> {
-        if !error.may_pass() {
+        if !error.is_transient() {
             return Err(FatalError::Storage(error.to_string()));
         }
         // The successor need not wait for an election timeout.

@@ -66,7 +66,7 @@ pub enum StorageError {
 impl StorageError {
     /// Whether the disk failed, and not its content. Then the data directory may be opened again
     /// later.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(
             self,
             Self::Io { .. } | Self::InUse { .. } | Self::Deleted { .. }

@@ -15,7 +15,7 @@ pub(crate) fn create_file(path: &Path) -> io::Result<File> {
 }
 
 /// Creates or replaces a file with mode 0600. After a crash it has either the old or the new
-/// content.
+/// content, and after this function has returned it has the new one.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let unfinished = path.with_extension("new");
     // Left by an interrupted write.
@@ -26,7 +26,14 @@ pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = create_file(&unfinished)?;
     file.write_all(content)?;
     file.sync_all()?;
-    fs::rename(unfinished, path)
+    fs::rename(unfinished, path)?;
+    path.parent().map_or(Ok(()), sync_directory)
+}
+
+/// Makes the names in a directory durable. Without it, a power failure can undo a rename or a
+/// removal, although the file itself was synced.
+pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
 }
 
 /// Creates a directory and its parents with mode 0700. An existing one keeps its mode: it may have

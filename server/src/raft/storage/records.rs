@@ -9,7 +9,7 @@ use raft::eraftpb::{Entry, HardState, SnapshotMetadata};
 use super::torn_records;
 
 /// The version of the format. Other versions are refused.
-pub(super) const FORMAT: u32 = 7;
+pub(super) const FORMAT: u32 = 1;
 
 /// The replica, disk and cluster that a data directory belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

@@ -174,13 +174,13 @@ fn after_failed_write_nothing_is_written_until_disk_is_opened_anew() {
         words.contains("a disk/00000003.wal: input/output error"),
         "{words}"
     );
-    assert!(error.may_pass());
+    assert!(error.is_transient());
     let error = storage.reopen().expect_err("is still broken");
-    assert!(error.may_pass(), "{error}");
+    assert!(error.is_transient(), "{error}");
     disk.repair();
     let error =
         append(&mut storage, &entries(10..=10, 2), hard_state(2, 9)).expect_err("is closed");
-    assert!(error.may_pass(), "{error}");
+    assert!(error.is_transient(), "{error}");
     storage.reopen().expect("works again");
     assert_eq!(loaded(&storage), expected());
     append(&mut storage, &entries(10..=10, 2), hard_state(2, 9)).expect("goes on");
@@ -196,9 +196,9 @@ fn disk_that_comes_back_must_be_the_same() {
     let mut storage = founded(&data);
     std::fs::rename(&data, &aside).expect("renames");
     // The directory is missing, and then empty, as without its mount.
-    assert!(storage.reopen().expect_err("is not there").may_pass());
+    assert!(storage.reopen().expect_err("is not there").is_transient());
     std::fs::create_dir(&data).expect("creates");
-    assert!(storage.reopen().expect_err("is empty").may_pass());
+    assert!(storage.reopen().expect_err("is empty").is_transient());
     let (other, elsewhere) = (
         Identity { disk_id: 9, ..ME },
         directory.path().join("other"),
@@ -208,7 +208,7 @@ fn disk_that_comes_back_must_be_the_same() {
     std::fs::rename(&elsewhere, &data).expect("renames");
     let error = storage.reopen().expect_err("is another");
     assert!(matches!(error, StorageError::Replaced { .. }), "{error}");
-    assert!(!error.may_pass());
+    assert!(!error.is_transient());
     std::fs::remove_dir_all(&data).expect("removes");
     std::fs::rename(&aside, &data).expect("renames");
     storage.reopen().expect("is there again");
@@ -229,7 +229,7 @@ fn full_disk_loses_nothing_and_goes_on_when_there_is_room_for_what_failed() {
     for room in [0, 2 * SEGMENT_BYTES] {
         disk.leave_room(room);
         let error = storage.reopen().expect_err("there is no room for it");
-        assert!(error.may_pass(), "{error}");
+        assert!(error.is_transient(), "{error}");
         assert_eq!(loaded(&storage), expected());
     }
     disk.leave_room(5 * SEGMENT_BYTES);

@@ -15,6 +15,15 @@ pub(super) struct AddressBook {
     pub(super) configured: BTreeMap<u64, String>,
 }
 
+/// Whether a sender gets answers although the member with its id has another data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AnswerTo {
+    /// It gets none.
+    KnownDisk,
+    /// It does, because it may lead after a change of members that this replica has not applied.
+    AnyDisk,
+}
+
 /// The effect of an announced address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AddressUpdate {
@@ -28,7 +37,7 @@ pub(super) enum AddressUpdate {
 }
 
 impl AddressBook {
-    pub(super) fn update_by(&self, id: u64, contact: &Member, is_owed: bool) -> AddressUpdate {
+    pub(super) fn update_by(&self, id: u64, contact: &Member, answer: AnswerTo) -> AddressUpdate {
         let guest = self.non_members.get(&id);
         let is_new = guest.is_none_or(|guest| guest.contact != *contact);
         match self.members.get(&id) {
@@ -40,7 +49,7 @@ impl AddressBook {
                 }
             }
             // The address of another data directory is not the member's.
-            Some(_) if is_owed && is_new => AddressUpdate::NonMember,
+            Some(_) if answer == AnswerTo::AnyDisk && is_new => AddressUpdate::NonMember,
             None if is_new => AddressUpdate::NonMember,
             Some(_) | None => AddressUpdate::Nothing,
         }

@@ -6,29 +6,18 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
 use super::identify::identify;
 use super::{Peer, Peers};
 
-/// Time between two checks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 impl Peers {
-    /// Checks the connections to all members that have a host name, until it is cancelled.
-    pub async fn replace_misdirected_connections(self) {
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            let members: Vec<Peer> = self.read().members.values().cloned().collect();
-            let has_name = |peer: &&Peer| peer.contact.address.parse::<SocketAddr>().is_err();
-            join_all(members.iter().filter(has_name).map(|peer| self.check(peer))).await;
+    /// Checks both connections to a member that has a host name.
+    pub(super) async fn reconnect_if_misdirected(&self, peer: &Peer) {
+        if peer.contact.address.parse::<SocketAddr>().is_ok() {
+            return;
         }
-    }
-
-    async fn check(&self, peer: &Peer) {
         let (own, id, address) = (self.own(), peer.id, &peer.contact.address);
         let ask = |client| identify(client, id, address, own.id, own.contact.disk_id);
         let answers = join_all([peer.raft.clone(), peer.calls.clone()].map(ask)).await;

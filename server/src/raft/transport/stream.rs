@@ -9,10 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::Message;
-use rand::RngExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::internal::v1::RaftRequest;
 
 use super::error::{PeerError, classify};
@@ -180,7 +180,7 @@ async fn keep_open(
     mut waiting: mpsc::Receiver<Message>,
     reports: Reports,
 ) {
-    let mut backoff = BACKOFF_FIRST;
+    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     let mut is_reported = false;
     // Connects when there is a message.
     while let Some(first) = waiting.recv().await {
@@ -203,7 +203,7 @@ async fn keep_open(
             tokio::spawn(report_if_ended(peer.clone(), Arc::clone(&reports)));
         }
         if opened.elapsed() >= STREAM_SETTLED {
-            backoff = BACKOFF_FIRST;
+            backoff.reset();
             is_reported = false;
         }
         // Once per outage, not once per attempt.
@@ -211,9 +211,8 @@ async fn keep_open(
             tracing::warn!(peer = peer.id, error = %broken, "connection to a replica lost");
             is_reported = true;
         }
-        let pause = backoff.mul_f64(rand::rng().random_range(0.5..=1.0));
+        let pause = backoff.next(&mut rand::rng());
         tokio::time::sleep(pause).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
         while waiting.try_recv().is_ok() {}
     }
 }

@@ -1,6 +1,7 @@
 //! Addresses of replicas, and errors of failed calls.
 
 use tokio::net::TcpListener;
+use trimtab_proto::internal::v1::ReplicaStatusRequest;
 
 use super::*;
 use crate::raft::testing::own_host;
@@ -32,7 +33,10 @@ async fn refused_connection_is_reported_as_not_sent() {
     let address = listener.local_addr().expect("is bound").to_string();
     drop(listener);
     let peers = peers(&address);
-    let error = peers.replica_status(2).await.expect_err("no one listens");
+    let error = peers
+        .ask(2, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .await
+        .expect_err("no one listens");
     assert!(matches!(error, PeerError::NotSent { .. }), "{error:?}");
     assert!(error.to_string().contains(&address), "{error}");
 }
@@ -43,7 +47,10 @@ async fn missing_answer_is_reported_as_lost() {
     let listener = TcpListener::bind(own_host()).await.expect("binds");
     let address = listener.local_addr().expect("is bound").to_string();
     let peers = peers(&address);
-    let error = peers.replica_status(2).await.expect_err("no one answers");
+    let error = peers
+        .ask(2, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .await
+        .expect_err("no one answers");
     assert!(matches!(error, PeerError::Lost { .. }), "{error:?}");
 }
 
@@ -53,7 +60,10 @@ async fn unknown_replicas_and_invalid_addresses_are_named_in_errors() {
     assert_eq!(peers.ids(), [2]);
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:2"));
     assert_eq!(peers.address(1), None);
-    let error = peers.replica_status(3).await.expect_err("is no member");
+    let error = peers
+        .ask(3, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .await
+        .expect_err("is no member");
     assert!(error.to_string().contains("replica 3"), "{error}");
     let flags = BTreeMap::from([(2, "no address".to_owned())]);
     let error = Peers::new(own(), flags, Runtime::current()).expect_err("has a space");
@@ -68,9 +78,9 @@ async fn announced_address_overrides_configuration_and_that_overrides_the_log() 
     peers.follow(logged());
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:22"));
     // The address of another data directory is not the member's.
-    peers.meet(2, contact("127.0.0.1:99", 99), false);
+    peers.learn_address(2, contact("127.0.0.1:99", 99), AnswerTo::KnownDisk);
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:22"));
-    peers.meet(2, contact("127.0.0.1:222", 12), false);
+    peers.learn_address(2, contact("127.0.0.1:222", 12), AnswerTo::KnownDisk);
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:222"));
     peers.follow(logged());
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:222"));
@@ -79,11 +89,11 @@ async fn announced_address_overrides_configuration_and_that_overrides_the_log() 
 #[tokio::test]
 async fn sender_that_is_no_member_gets_answers_and_is_not_listed() {
     let peers = peers("127.0.0.1:2");
-    peers.meet(4, contact("127.0.0.1:4", 14), false);
+    peers.learn_address(4, contact("127.0.0.1:4", 14), AnswerTo::KnownDisk);
     assert_eq!(peers.ids(), [2]);
     assert!(peers.recipient(4).is_some());
     for id in 100..200 {
-        peers.meet(id, contact("127.0.0.1:4", id), false);
+        peers.learn_address(id, contact("127.0.0.1:4", id), AnswerTo::KnownDisk);
     }
     assert_eq!(peers.read().non_members.len(), NON_MEMBERS_MAX);
     let members = [(199, contact("127.0.0.1:4", 199))];
@@ -98,15 +108,15 @@ async fn leader_with_another_disk_than_the_known_member_gets_answers() {
     let answered = |peers: &Peers| peers.recipient(2).map(|peer| peer.contact);
     // Replica 2 leads with a new disk, and this replica has not applied that change of members yet.
     let there = contact("127.0.0.1:99", 99);
-    peers.meet(2, there.clone(), true);
+    peers.learn_address(2, there.clone(), AnswerTo::AnyDisk);
     assert_eq!(answered(&peers), Some(there.clone()));
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:2"));
     // The known member announces its own address.
     let member = contact("127.0.0.1:2", 12);
-    peers.meet(2, member.clone(), false);
+    peers.learn_address(2, member.clone(), AnswerTo::KnownDisk);
     assert_eq!(answered(&peers), Some(member));
     // The log has the new member, too.
-    peers.meet(2, there.clone(), true);
+    peers.learn_address(2, there.clone(), AnswerTo::AnyDisk);
     peers.follow([(2, there.clone())].into_iter());
     assert_eq!(answered(&peers), Some(there));
     assert!(peers.read().non_members.is_empty());

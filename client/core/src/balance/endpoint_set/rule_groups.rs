@@ -43,7 +43,6 @@ impl<C: Connection> EndpointSet<C> {
             let source = PickerSource {
                 view: Arc::clone(view),
                 endpoints: endpoints.into(),
-                warming_up: Vec::new(),
             };
             pickers.push((Arc::clone(&group.name), picker.with_source(source)));
         }

@@ -12,7 +12,6 @@ pub(crate) struct Policy {
     balancing: Option<Balancing>,
     prefer_zone: Option<bool>,
     subset_size: Option<u32>,
-    warm_up_ms: Option<u64>,
     slow_start_ms: Option<u64>,
     #[serde(default)]
     outliers: Outliers,
@@ -57,7 +56,6 @@ impl Policy {
                 .map_or(current.balancing, |balancing| balancing as i32),
             prefer_zone: self.prefer_zone.unwrap_or(current.prefer_zone),
             subset_size: self.subset_size.unwrap_or(current.subset_size),
-            warm_up: millis(self.warm_up_ms).or(current.warm_up),
             slow_start: millis(self.slow_start_ms).or(current.slow_start),
             outliers: Some(OutlierPolicy {
                 disabled: new.enabled.map_or(old.disabled, |enabled| !enabled),

@@ -11,12 +11,10 @@ use serde_json::{Value, json};
 use trimtab_proto::latency::BOUNDS_US;
 
 use crate::api::xds::edge_config::EdgeConfig;
+use crate::load::hang_limits::WAITS_SECONDS;
 
 /// The name of the Lua filter.
 pub(in crate::api::xds) const FILTER: &str = "trimtab.calls";
-
-/// A call without a response is exported when it has waited for one of these times, in seconds.
-pub(super) const WAITS_SECONDS: [u64; 3] = [5, 30, 120];
 
 /// The wait of a cancelled call is rounded down to one of these, in milliseconds.
 const CANCEL_WAITS_MS: [u64; 10] = [

@@ -12,17 +12,10 @@ use trimtab_proto::latency::Latencies;
 use trimtab_proto::xds::v1::{ExportMetricsServiceRequest, HistogramDataPoint, KeyValue};
 use trimtab_registry::name::ServiceName;
 
-use super::hangs::{PERIOD, Waits};
 use crate::api::xds::names;
 use crate::api::xds::report::{Report, Target};
+use crate::load::hang_limits::HangLimits;
 use crate::views::encoded_view::Published;
-
-/// Remembers the usual waits of each service.
-#[derive(Debug, Default)]
-pub(in crate::api::xds) struct Reader {
-    waits: HashMap<ServiceName, Waits>,
-    period_start: Duration,
-}
 
 /// The tag of a series. [`super::config`] describes it.
 struct Key<'a> {
@@ -36,90 +29,80 @@ struct Key<'a> {
     cluster: &'a str,
 }
 
-impl Reader {
-    /// Ignores series that it does not understand.
-    pub(in crate::api::xds) fn read(
-        &mut self,
-        now: Duration,
-        export: &ExportMetricsServiceRequest,
-        latest: impl Fn(&ServiceName) -> Arc<Published>,
-    ) -> Report {
-        if now >= self.period_start + PERIOD {
-            self.period_start = now;
-            self.waits.retain(|_, waits| waits.end_period(now));
-        }
-        let scopes = export
-            .resource_metrics
-            .iter()
-            .flat_map(|resource| &resource.instrumentation_library_metrics);
-        let metrics = scopes.flat_map(|scope| &scope.metrics);
-        let (mut report, mut targets) = (Report::default(), HashMap::new());
-        // Answers come first, because their latencies decide which calls hang.
-        for point in metrics
-            .clone()
-            .flat_map(|metric| &metric.histogram)
-            .flat_map(|histogram| &histogram.data_points)
+/// Ignores series that it does not understand.
+pub(in crate::api::xds) fn read(
+    now: Duration,
+    export: &ExportMetricsServiceRequest,
+    hangs: &mut HangLimits,
+    latest: impl Fn(&ServiceName) -> Arc<Published>,
+) -> Report {
+    let scopes = export
+        .resource_metrics
+        .iter()
+        .flat_map(|resource| &resource.instrumentation_library_metrics);
+    let metrics = scopes.flat_map(|scope| &scope.metrics);
+    let (mut report, mut targets) = (Report::default(), HashMap::new());
+    // Answers come first, because their latencies decide which calls hang.
+    for point in metrics
+        .clone()
+        .flat_map(|metric| &metric.histogram)
+        .flat_map(|histogram| &histogram.data_points)
+    {
+        if let Some(key) = Key::parse(&point.attributes)
+            && let Some(target) = Target::find(key.cluster, key.group, &latest)
+            && let Some(timed) = latencies(point)
         {
+            if key.status.outcome() == Outcome::Success {
+                hangs
+                    .waits(target.service())
+                    .add_answers(now, &target.group, &timed.latencies);
+            }
+            count_calls(&mut report, &key, &target, timed);
+        }
+    }
+    for metric in metrics {
+        for point in metric.sum.iter().flat_map(|sum| &sum.data_points) {
             if let Some(key) = Key::parse(&point.attributes)
-                && let Some(target) = Target::find(key.cluster, key.group, &latest)
-                && let Some(timed) = latencies(point)
+                && let Ok(value @ 1..) = u64::try_from(point.as_int)
+                && let Some(target) = targets
+                    .entry((key.cluster, key.group))
+                    .or_insert_with(|| Target::find(key.cluster, key.group, &latest))
+                && let Some(status) = status(now, hangs, &metric.name, &key, target)
             {
-                if key.status.outcome() == Outcome::Success {
-                    self.waits(&target)
-                        .add_answers(now, &target.group, &timed.latencies);
-                }
-                count_calls(&mut report, &key, &target, timed);
+                count(
+                    &mut report,
+                    &metric.name,
+                    &Key { status, ..key },
+                    target,
+                    value,
+                );
             }
-        }
-        for metric in metrics {
-            for point in metric.sum.iter().flat_map(|sum| &sum.data_points) {
-                if let Some(key) = Key::parse(&point.attributes)
-                    && let Ok(value @ 1..) = u64::try_from(point.as_int)
-                    && let Some(target) = targets
-                        .entry((key.cluster, key.group))
-                        .or_insert_with(|| Target::find(key.cluster, key.group, &latest))
-                    && let Some(status) = self.status(now, &metric.name, &key, target)
-                {
-                    count(
-                        &mut report,
-                        &metric.name,
-                        &Key { status, ..key },
-                        target,
-                        value,
-                    );
-                }
-            }
-        }
-        report
-    }
-
-    /// `None` for calls that do not count now. A call that hangs counts while it waits, and not
-    /// again when it is cancelled.
-    fn status(
-        &mut self,
-        now: Duration,
-        metric: &str,
-        key: &Key<'_>,
-        target: &Target,
-    ) -> Option<Status> {
-        match (metric, key.wait()) {
-            ("trimtab.waiting", wait) => {
-                let (wait, waits) = (wait?, self.waits(target));
-                waits.add_waiting(now, &target.group);
-                (waits.patience() == Some(wait)).then_some(Status::TIMEOUT)
-            }
-            ("trimtab.cancelled", Some(wait)) if self.waits(target).is_unusual(wait) => self
-                .waits(target)
-                .patience()
-                .is_none_or(|patience| wait < patience)
-                .then_some(Status::TIMEOUT),
-            ("trimtab.cancelled", _) => Some(Status::CANCELLED),
-            _ => Some(key.status),
         }
     }
+    report
+}
 
-    fn waits(&mut self, target: &Target) -> &mut Waits {
-        self.waits.entry(target.service().clone()).or_default()
+/// `None` for calls that do not count now. A call that hangs counts while it waits, and not again
+/// when it is cancelled.
+fn status(
+    now: Duration,
+    hangs: &mut HangLimits,
+    metric: &str,
+    key: &Key<'_>,
+    target: &Target,
+) -> Option<Status> {
+    let service = target.service();
+    match (metric, key.wait()) {
+        ("trimtab.waiting", wait) => {
+            let wait = wait?;
+            hangs.waits(service).add_waiting(now, &target.group);
+            (wait == hangs.limit(service)).then_some(Status::TIMEOUT)
+        }
+        ("trimtab.cancelled", Some(wait)) if hangs.waits(service).is_unusual(wait) => {
+            (wait < hangs.limit(service)).then_some(Status::TIMEOUT)
+        }
+        ("trimtab.cancelled", _) => Some(Status::CANCELLED),
+        _ => Some(key.status),
     }
 }
 

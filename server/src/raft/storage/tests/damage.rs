@@ -28,7 +28,7 @@ fn is_refused(files: Image, how: &str) -> bool {
             false
         }
         Err(error) => {
-            assert!(!error.may_pass(), "{how}: {error}");
+            assert!(!error.is_transient(), "{how}: {error}");
             assert!(disk.files() == files, "{how}: the files were changed");
             true
         }

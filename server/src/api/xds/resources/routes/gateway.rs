@@ -83,8 +83,8 @@ fn unknown(namespace: &Namespace) -> VirtualHost {
         name: "trimtab:unknown".to_owned(),
         domains: vec!["*".to_owned()],
         routes: vec![
-            direct_response(probe, StatusCode::OK, "ready\n"),
             refuse_ingress(),
+            direct_response(probe, StatusCode::OK, "ready\n"),
             direct_response(matchers::any_request(), StatusCode::NOT_FOUND, &reason),
         ],
         ..VirtualHost::default()

@@ -1,13 +1,11 @@
-//! Background tasks of a replica.
+//! Small periodic tasks of a replica: for its connections, certificates and file of callers.
 
-use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 use trimtab_tls::credentials;
 
@@ -15,12 +13,9 @@ use crate::admin::alarms::certificates;
 use crate::admin::cluster_status::own_status;
 use crate::callers::callers_file;
 use crate::net::connection_limit::ConnectionLimit;
-use crate::raft::handle::Handle;
 use crate::raft::transport::Peers;
 use crate::replica::context::Context;
 
-/// Longer than an election takes.
-const ELECTION_TIME: Duration = Duration::from_secs(2);
 /// How often the addresses of the other replicas are resolved.
 const RESERVE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the replica looks for connections that must end.
@@ -31,28 +26,6 @@ const LOG_ALARMS_INTERVAL: Duration = Duration::from_secs(3_600);
 const SAVE_CALLERS_INTERVAL: Duration = Duration::from_secs(1);
 /// A replica with very many callers saves them at most this part of the time.
 const SAVE_CALLERS_PART: u32 = 10;
-
-/// Sets `no_leader` while this replica has no leader for longer than an election takes, and while
-/// it cannot serve. Ends when Raft has stopped.
-pub(super) async fn detect_no_leader(handle: Handle, no_leader: watch::Sender<bool>) {
-    let (mut status, mut serving) = (handle.status(), handle.serving());
-    let mut election_ends = None;
-    loop {
-        let (now, has_leader) = (Instant::now(), status.borrow().has_leader());
-        election_ends = (!has_leader).then(|| election_ends.unwrap_or(now + ELECTION_TIME));
-        let is_set = election_ends.is_some_and(|end| end <= now) || !handle.can_serve();
-        no_leader.send_if_modified(|was_set| mem::replace(was_set, is_set) != is_set);
-        tokio::select! {
-            changed = status.wait_for(|status| status.has_leader() != has_leader) => {
-                if changed.is_err() {
-                    return;
-                }
-            }
-            _ = serving.changed() => {}
-            () = sleep_until(election_ends.unwrap_or(now)), if election_ends > Some(now) => {}
-        }
-    }
-}
 
 /// Ends the streams of callers and instances when this replica was removed, so that they move to
 /// other replicas. The replica itself may have to run a little longer (`raft::removal`).

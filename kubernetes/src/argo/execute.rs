@@ -1,7 +1,5 @@
 //! Sends an action to the registry or to the apiserver.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
@@ -12,9 +10,10 @@ use trimtab_proto::v1::{GroupRef, RolloutAction};
 
 use crate::apiserver::describe;
 use crate::argo::Controller;
+use crate::argo::action::Action;
 use crate::argo::object::ArgoRollout;
 use crate::argo::releases::Releases;
-use crate::argo::rules::{Action, ServiceState};
+use crate::argo::service_state::ServiceState;
 
 impl Controller {
     /// Returns `false` if the Rollout or the service has changed since it was read. Nothing is done
@@ -73,7 +72,7 @@ impl Controller {
                 let mut options = options(releases.pause.as_deref().unwrap_or_default(), false);
                 // Two processes can both be active for a moment. With one id they start one
                 // rollout.
-                let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&options.reason);
+                let hash = trimtab_proto::checksum(options.reason.as_bytes());
                 options.request_id = Some(format!("argo-{hash:x}"));
                 self.admin.start_rollout(&start, &options).await.map(drop)
             }

@@ -1,0 +1,128 @@
+//! Keeps the [`Health`] of this replica up to date. It runs outside the Raft thread, because a disk
+//! can block that thread.
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::Handle;
+use crate::raft::health::Health;
+use crate::raft::serving::{Serving, ServingCheck};
+use crate::raft::status::ConsensusStatus;
+use crate::tasks::ticks;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Longer than an election takes.
+const ELECTION_TIME: Duration = Duration::from_secs(2);
+
+impl Handle {
+    /// The health of this replica, and its changes.
+    pub(crate) fn health(&self) -> watch::Receiver<Health> {
+        self.inner.health.subscribe()
+    }
+
+    /// Waits until the health is as wanted.
+    pub(crate) async fn wait_for_health(&self, is_wanted: impl FnMut(&Health) -> bool) {
+        // This cannot fail, because the handle has the sender.
+        let _ = self.health().wait_for(is_wanted).await;
+    }
+
+    /// False while this replica is behind and another one is not.
+    pub(crate) fn can_serve(&self) -> bool {
+        self.inner.health.borrow().serving == Serving::Yes
+    }
+
+    /// The leader, if this replica is current.
+    pub(crate) fn leader_if_current(&self) -> Option<u64> {
+        let may_be_stale = self.may_be_stale();
+        let status = self.inner.status.borrow();
+        status
+            .leader()
+            .filter(|_| !may_be_stale && status.caught_up && !status.is_stuck)
+    }
+
+    /// Updates the health until it is cancelled.
+    pub(crate) async fn check_health(self) {
+        let (mut status, mut table) = (self.status(), self.inner.peers.table());
+        let (began, mut check) = (Instant::now(), ServingCheck::default());
+        let (mut leaderless_since, mut asks_since) = (None, None);
+        let (mut ticks, mut is_tick) = (ticks(CHECK_INTERVAL), true);
+        loop {
+            let (now, own) = (Instant::now(), status.borrow().clone());
+            leaderless_since = (!own.has_leader()).then(|| leaderless_since.unwrap_or(now));
+            // A replica that starts has no clients yet.
+            let is_current = !own.caught_up || self.leader_if_current().is_some();
+            let must_ask = check.observe(now - began, is_current, own.is_leader());
+            asks_since = must_ask.then(|| asks_since.unwrap_or(now));
+            if let Some(since) = asks_since {
+                if is_tick || since == now {
+                    self.inner.peers.refresh_table();
+                }
+                // An older answer may name the leader before the last election.
+                if let Some((at, leader)) = self.leader_of_others().filter(|(at, _)| *at >= since) {
+                    check.other_is_current(at - began, leader);
+                }
+            }
+            self.publish(Health {
+                failure: own.fatal.clone(),
+                has_caught_up: own.caught_up,
+                serving: check.serving(now - began),
+                has_no_quorum: leaderless_since.is_some_and(|since| now >= since + ELECTION_TIME),
+            });
+            is_tick = tokio::select! {
+                _ = ticks.tick() => true,
+                () = health_may_change(&mut status, &own) => false,
+                _ = table.changed(), if must_ask => false,
+            };
+        }
+    }
+
+    /// The newest answer of a current replica whose leader is not this one, with its time.
+    fn leader_of_others(&self) -> Option<(Instant, u64)> {
+        let table = self.inner.peers.table();
+        let table = table.borrow();
+        let answers = table
+            .values()
+            .filter_map(|peer| Some((peer.answered_at, peer.last.leader_if_current?)));
+        answers.filter(|(_, leader)| *leader != self.id()).max()
+    }
+
+    fn publish(&self, health: Health) {
+        let before = self.inner.health.borrow().clone();
+        match health.serving {
+            same if same == before.serving => {}
+            Serving::Yes => info!("this replica serves clients again"),
+            Serving::No { leader } => {
+                warn!(
+                    leader,
+                    "this replica is behind, and sends its clients to the others"
+                );
+            }
+        }
+        if health != before {
+            self.inner.health.send_replace(health);
+        }
+    }
+}
+
+/// The status changes with each command, but the health depends only on a few of its fields.
+async fn health_may_change(status: &mut watch::Receiver<ConsensusStatus>, known: &ConsensusStatus) {
+    let fields = |status: &ConsensusStatus| {
+        (
+            status.has_leader(),
+            status.caught_up,
+            status.fatal.is_some(),
+        )
+    };
+    if status
+        .wait_for(|status| fields(status) != fields(known))
+        .await
+        .is_err()
+    {
+        pending().await
+    }
+}

@@ -1,0 +1,40 @@
+//! Runs work only while this replica leads.
+
+use super::Handle;
+use crate::raft::status::ConsensusStatus;
+
+impl Handle {
+    /// Starts `work` with its term each time that this replica becomes the leader and has applied
+    /// the log. The work is dropped when that term ends. Returns when Raft has stopped.
+    pub(crate) async fn while_leading<F: Future<Output = ()>>(
+        &self,
+        mut work: impl FnMut(u64) -> F,
+    ) {
+        let term_of = |status: &ConsensusStatus| status.leads_up_to_date.then_some(status.term);
+        let mut status = self.status();
+        loop {
+            let leading = status.wait_for(|status| status.leads_up_to_date).await;
+            let Ok(term) = leading.map(|status| status.term) else {
+                return;
+            };
+            let work = async {
+                work(term).await;
+                std::future::pending().await
+            };
+            let ended = async {
+                status
+                    .wait_for(|status| term_of(status) != Some(term))
+                    .await
+                    .is_ok()
+            };
+            let continues: bool = tokio::select! {
+                biased;
+                continues = ended => continues,
+                never = work => never,
+            };
+            if !continues {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Sends heartbeats to the other members, and keeps the table of their last answers.
+//!
+//! Each part that needs the state of the other replicas reads this table. These heartbeats are not
+//! those of Raft, which only the leader sends.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
+
+use super::error::{self, PeerError};
+use super::query::{ANSWER_BYTES_MAX, ASK_TIMEOUT};
+use super::{Peer, Peers, probe};
+use crate::tasks::ticks;
+
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The other members, by their ids. A member is missing until its first heartbeat has ended.
+pub type PeerTable = BTreeMap<u64, PeerState>;
+
+/// What the heartbeats have shown about one member.
+#[derive(Clone, Debug)]
+pub struct PeerState {
+    pub reach: Reach,
+    /// When the last heartbeat was sent that it has answered. At first, when it became known.
+    pub answered_at: Instant,
+    /// Its last answer, always with the counts. It is empty before the first one.
+    pub last: Arc<HeartbeatResponse>,
+    /// The error with which it has stopped, unless it has run since.
+    pub failure: Option<Failure>,
+}
+
+/// The result of the last heartbeat.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Reach {
+    Answered,
+    /// Its machine refuses connections, so its process has ended.
+    Ended,
+    /// It may hang, or be cut off.
+    Silent,
+}
+
+impl PeerState {
+    fn unknown(now: Instant) -> PeerState {
+        PeerState {
+            reach: Reach::Silent,
+            answered_at: now,
+            last: Arc::default(),
+            failure: None,
+        }
+    }
+
+    /// Whether it has answered its last heartbeat, and the next one is not overdue.
+    pub fn is_answering(&self) -> bool {
+        self.reach == Reach::Answered && self.answered_at.elapsed() < 3 * HEARTBEAT_INTERVAL
+    }
+
+    fn record_answer(&mut self, sent_at: Instant, mut answer: HeartbeatResponse) {
+        self.failure.take_if(|failure| failure.run != answer.run);
+        let last = Arc::make_mut(&mut self.last);
+        if (answer.run, answer.version) == (last.run, last.version) {
+            answer.counts = std::mem::take(&mut last.counts);
+        }
+        *last = answer;
+        (self.reach, self.answered_at) = (Reach::Answered, sent_at);
+    }
+}
+
+impl Peers {
+    /// The table of peers, and its changes.
+    pub fn table(&self) -> watch::Receiver<PeerTable> {
+        self.inner.table.subscribe()
+    }
+
+    /// Sends the next heartbeats now.
+    pub fn refresh_table(&self) {
+        self.inner.refresh.notify_one();
+    }
+
+    /// Fills the table until it is cancelled. A member that hangs delays no other one.
+    pub async fn send_heartbeats(self) {
+        let mut ticks = ticks(HEARTBEAT_INTERVAL);
+        let (mut open, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = self.inner.refresh.notified() => {}
+                Some(id) = open.next() => {
+                    busy.remove(&id);
+                    continue;
+                }
+            }
+            let members = self.read().members.clone();
+            self.inner.table.send_if_modified(|table| {
+                let before = table.len();
+                table.retain(|id, _| members.contains_key(id));
+                table.len() != before
+            });
+            let idle = members.into_values().filter(|peer| busy.insert(peer.id));
+            open.extend(idle.map(|peer| self.exchange(peer)));
+        }
+    }
+
+    /// Tells the other members why this replica stops.
+    pub async fn report_failure(&self, failure: Failure) {
+        let members = self.read().members.clone();
+        join_all(
+            members
+                .values()
+                .map(|peer| self.heartbeat(peer, Some(&failure))),
+        )
+        .await;
+    }
+
+    /// Records what [`Peers::report_failure`] of another member has sent.
+    pub fn record_failure(&self, id: u64, failure: Failure) {
+        self.update(id, Instant::now(), |state| state.failure = Some(failure));
+    }
+
+    /// Sends one heartbeat, and records its result. Returns the id of the member.
+    async fn exchange(&self, peer: Peer) -> u64 {
+        let sent_at = Instant::now();
+        let exchange = async {
+            let answer = self.heartbeat(&peer, None).await;
+            peer.is_silent.store(answer.is_err(), Ordering::Relaxed);
+            let has_ended = matches!(answer, Err(PeerError::NotSent { .. }))
+                && probe::has_process_ended(&peer.contact.address).await;
+            self.update(peer.id, sent_at, |state| match answer {
+                Ok(answer) => state.record_answer(sent_at, answer),
+                Err(_) if has_ended => state.reach = Reach::Ended,
+                Err(_) => state.reach = Reach::Silent,
+            });
+        };
+        tokio::join!(exchange, self.reconnect_if_misdirected(&peer));
+        peer.id
+    }
+
+    async fn heartbeat(
+        &self,
+        peer: &Peer,
+        failure: Option<&Failure>,
+    ) -> Result<HeartbeatResponse, PeerError> {
+        let known = (self.inner.table.borrow().get(&peer.id))
+            .map(|state| (state.last.run, state.last.version));
+        let (known_run, known_version) = known.unwrap_or_default();
+        let call = error::repeat_if_closing(|| {
+            let mut client = (peer.calls.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let request = HeartbeatRequest {
+                cluster_id: self.own().cluster_id,
+                from_replica: self.own().id,
+                known_run,
+                known_version,
+                failure: failure.cloned(),
+            };
+            async move { client.heartbeat(request).await }
+        });
+        error::within(ASK_TIMEOUT, peer.id, &peer.contact.address, call).await
+    }
+
+    fn update(&self, id: u64, now: Instant, change: impl FnOnce(&mut PeerState)) {
+        self.inner.table.send_modify(|table| {
+            change(table.entry(id).or_insert_with(|| PeerState::unknown(now)))
+        });
+    }
+}
