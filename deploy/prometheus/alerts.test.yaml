@@ -14,7 +14,7 @@ tests:
       - { series: 'trimtab_halted{job="trimtab",instance="r1"}', values: 0x10 }
       - { series: 'trimtab_services{job="trimtab",instance="r1"}', values: 100000x10 }
       - { series: 'trimtab_omitted_services{job="trimtab",instance="r1"}', values: 99000x10 }
-      - { series: 'trimtab_survey_timestamp_seconds{job="trimtab",instance="r1"}', values: -200+60x10 }
+      - { series: 'trimtab_status_timestamp_seconds{job="trimtab",instance="r1"}', values: -200+60x10 }
       - { series: 'trimtab_term{job="trimtab",instance="r1"}', values: 2 2 3x8 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 10m, exp_samples: [] }
@@ -77,21 +77,21 @@ tests:
         eval_time: 2m
         exp_samples: [{ labels: '{alertname="TrimtabHasNoMetrics"}', value: 1 }]
 
-  - name: an old survey, a missing survey, and a second cluster that is down
+  - name: an old status, a missing status, and a second cluster that is down
     interval: 1m
     input_series:
       - { series: 'trimtab_build_info{job="trimtab",instance="r1"}', values: 1x10 }
       - { series: 'trimtab_leads{job="trimtab",instance="r1"}', values: 1x10 }
       - { series: 'trimtab_services{job="trimtab",instance="r1"}', values: 10x10 }
-      - { series: 'trimtab_survey_timestamp_seconds{job="trimtab",instance="r1"}', values: 0x10 }
+      - { series: 'trimtab_status_timestamp_seconds{job="trimtab",instance="r1"}', values: 0x10 }
       - { series: 'trimtab_caught_up{job="trimtab",instance="r2"}', values: 1x10 }
       - { series: 'up{job="trimtab-west",instance="w1"}', values: 0x10 }
     promql_expr_test:
       - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples:
-          - { labels: '{alertname="TrimtabSurveyIsOld",job="trimtab",instance="r1"}', value: 1 }
-          - { labels: '{alertname="TrimtabSurveyIsOld",job="trimtab",instance="r2"}', value: 1 }
+          - { labels: '{alertname="TrimtabRegistryStatusIsOld",job="trimtab",instance="r1"}', value: 1 }
+          - { labels: '{alertname="TrimtabRegistryStatusIsOld",job="trimtab",instance="r2"}', value: 1 }
           - { labels: '{alertname="TrimtabHasNoLeader",job="trimtab-west"}', value: 1 }
           - { labels: '{alertname="TrimtabReplicaIsDown",job="trimtab-west",instance="w1"}', value: 1 }
 

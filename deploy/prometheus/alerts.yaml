@@ -30,11 +30,11 @@ groups:
           summary: At least 1,000 services have alarms. Those of {{ $value }} other services are not in the metrics
           command: trimtab status
 
-      # With many services, a replica surveys them less often: 2 ms for each.
-      - alert: TrimtabSurveyIsOld
+      # With many services, a replica statuss them less often: 2 ms for each.
+      - alert: TrimtabRegistryStatusIsOld
         expr: >-
-          timestamp(trimtab_survey_timestamp_seconds) - trimtab_survey_timestamp_seconds > 60 + 0.004 * trimtab_services
-          or (trimtab_caught_up == 1 unless trimtab_survey_timestamp_seconds)
+          timestamp(trimtab_status_timestamp_seconds) - trimtab_status_timestamp_seconds > 60 + 0.004 * trimtab_services
+          or (trimtab_caught_up == 1 unless trimtab_status_timestamp_seconds)
         for: 2m
         labels: { severity: error }
         annotations:

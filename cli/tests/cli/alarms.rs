@@ -156,14 +156,14 @@ fn only_group_that_lost_half_of_its_instances_has_an_alarm() {
     registry.until(&["status", "catalog"], |status| {
         has_alarm(
             status,
-            "capacity_lost",
+            "too_few_instances",
             &["its capacity is 200, and was 400"],
         )
     });
     let overview = registry.json(&["status"]);
     let catalog = &overview["services"][0];
     assert_eq!(catalog["health"], "degraded", "{catalog:#}");
-    let lost = alarm(catalog, "capacity_lost").expect("also in the overview");
+    let lost = alarm(catalog, "too_few_instances").expect("also in the overview");
     assert_eq!(
         [&lost["severity"], &lost["service"], &lost["group"]],
         ["error", "catalog", "v41"]

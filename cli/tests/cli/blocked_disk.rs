@@ -117,10 +117,10 @@ fn register(instance: &Instance, endpoint: &str) -> Process {
 
 /// Waits until `cluster status` names the disk of a replica.
 fn until_alarm(registry: &Registry, id: u64) {
-    wait_until("the alarm disk_slow", || {
+    wait_until("the alarm replica_disk", || {
         let status = registry.run(&["cluster", "status", "--output", "json"]);
         let status: Value = serde_json::from_str(&status.stdout).ok()?;
-        let names_it = |alarm: &&Value| alarm["kind"] == "disk_slow" && alarm["replica_id"] == id;
+        let names_it = |alarm: &&Value| alarm["kind"] == "replica_disk" && alarm["replica_id"] == id;
         status["alarms"].as_array()?.iter().find(names_it).map(drop)
     });
 }

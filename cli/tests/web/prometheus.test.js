@@ -149,7 +149,7 @@ test('of more than 1,000 services, the one with an alarm keeps its metrics', asy
   await registry.servers('zoo', 'v1', 1, '--fail', '100%');
   await registry.caller('zoo', '--rate', '50');
   await registerServices(replica, 1010);
-  const text = await until('the survey', async () => {
+  const text = await until('the status', async () => {
     const { body } = await request(`${replica.url}/metrics`);
     return /^trimtab_omitted_services 11\b/m.test(body) && body.includes('_alarms{service="zoo"') && body;
   });

@@ -10,19 +10,19 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use trimtab_load::history::History;
 use trimtab_proto::internal::v1::TablePeriod;
-use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse, LoadHistory};
+use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse, LoadHistory, TimelineKind};
 use trimtab_registry::name::ServiceName;
 
-use self::alarm_times::AlarmTimes;
+use self::alarm_tracker::{AlarmTracker, Change};
 use crate::admin::Admin;
-use crate::admin::overview::Survey;
+use crate::admin::overview::RegistryStatus;
 
-mod alarm_times;
+pub(crate) mod alarm_tracker;
 
-/// The minimum time between two surveys without a viewer, and the time for each service.
+/// The minimum time between two gatherings of the status without a viewer, and the time for each service.
 const IDLE_PACE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(2));
 
-/// The same with viewers. The pause grows with the work, so that surveys leave time for writes.
+/// The same with viewers. The pause grows with the work, so that writes still get time.
 const VIEWED_PACE: (Duration, Duration) = (Duration::from_millis(150), Duration::from_micros(400));
 
 /// Half of the shortest period of the history.
@@ -30,28 +30,25 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Monitor {
-    survey: ArcSwapOption<Survey>,
-    /// Held during a survey, so that viewers share one.
-    surveying: tokio::sync::Mutex<()>,
-    alarm_times: Mutex<AlarmTimes>,
+    status: ArcSwapOption<RegistryStatus>,
+    /// Held while the status is gathered, so that viewers share that work.
+    gathering: tokio::sync::Mutex<()>,
+    alarms: Mutex<AlarmTracker>,
     load: Mutex<History>,
 }
 
 impl Admin {
-    /// Keeps the last survey recent, until it is cancelled.
+    /// Keeps the last status recent, until it is cancelled.
     pub(crate) async fn monitor_services(self) {
-        let mut status = self.context.handle.status();
-        if status.wait_for(|status| status.caught_up).await.is_err() {
-            return;
-        }
+        self.context.handle.wait_for_health(|health| health.has_caught_up).await;
         self.context.timeline.start();
         loop {
             // An error means that the replica is stopping.
-            let Ok(survey) = self.survey_at_pace(IDLE_PACE).await else {
+            let Ok(status) = self.status_at_pace(IDLE_PACE).await else {
                 return;
             };
-            let next = next_survey(&survey, IDLE_PACE);
-            drop(survey);
+            let next = next_status(&status, IDLE_PACE);
+            drop(status);
             sleep_until(next).await;
         }
     }
@@ -74,50 +71,58 @@ impl Admin {
         }
     }
 
-    /// The last survey. `None` before the replica has caught up.
-    pub(crate) fn last_survey(&self) -> Option<Arc<Survey>> {
-        self.monitor.survey.load_full()
+    /// The last status. `None` before the replica has caught up.
+    pub(crate) fn last_status(&self) -> Option<Arc<RegistryStatus>> {
+        self.monitor.status.load_full()
     }
 
-    /// A survey that is as new as the number of services allows.
-    pub(crate) async fn recent_survey(&self) -> Result<Arc<Survey>, Status> {
-        self.survey_at_pace(VIEWED_PACE).await
+    /// A status that is as new as the number of services allows.
+    pub(crate) async fn recent_status(&self) -> Result<Arc<RegistryStatus>, Status> {
+        self.status_at_pace(VIEWED_PACE).await
     }
 
-    /// A survey that began after this call. Requests that wait at the same time share it.
-    pub(crate) async fn new_survey(&self) -> Result<Arc<Survey>, Status> {
-        self.survey_at_pace((Duration::ZERO, Duration::ZERO)).await
+    /// A status that began after this call. Requests that wait at the same time share it.
+    pub(crate) async fn new_status(&self) -> Result<Arc<RegistryStatus>, Status> {
+        self.status_at_pace((Duration::ZERO, Duration::ZERO)).await
     }
 
-    async fn survey_at_pace(&self, pace: (Duration, Duration)) -> Result<Arc<Survey>, Status> {
+    async fn status_at_pace(&self, pace: (Duration, Duration)) -> Result<Arc<RegistryStatus>, Status> {
         let asked = Instant::now();
-        let _surveying = self.monitor.surveying.lock().await;
-        if let Some(last) = self.last_survey()
-            && asked < next_survey(&last, pace)
+        let _gathering = self.monitor.gathering.lock().await;
+        if let Some(last) = self.last_status()
+            && asked < next_status(&last, pace)
         {
             return Ok(last);
         }
-        let mut survey = self.survey().await?;
-        let mut times = self.monitor.alarm_times.lock();
-        for (service, kind, message) in times.update(survey.at_ms, &survey.services) {
-            if let Ok(service) = ServiceName::parse(&service) {
-                (self.context.timeline).add_alarm(&service, survey.at_ms, kind, &message);
+        let mut status = self.gather_status().await?;
+        let mut tracker = self.monitor.alarms.lock();
+        let alarms = status.services.iter().flat_map(|service| &service.alarms);
+        for (change, alarm) in tracker.update(status.at_ms, alarms) {
+            let kind = match change {
+                Change::Found => continue,
+                Change::Began => TimelineKind::AlarmBegan,
+                Change::Ended => TimelineKind::AlarmEnded,
+            };
+            if let Ok(service) = ServiceName::parse(&alarm.service) {
+                (self.context.timeline).add_alarm(&service, status.at_ms, kind, &alarm.message);
             }
         }
-        (survey.services.iter_mut()).for_each(|service| times.fill_in(service));
-        self.publish_failing(&survey);
-        let survey = Arc::new(survey);
-        self.monitor.survey.store(Some(Arc::clone(&survey)));
-        Ok(survey)
+        for service in &mut status.services {
+            tracker.add_start_times(&mut service.alarms);
+        }
+        self.publish_failing(&status);
+        let status = Arc::new(status);
+        self.monitor.status.store(Some(Arc::clone(&status)));
+        Ok(status)
     }
 
     /// Makes Envoys report the methods of the services whose calls fail, so that `status` can name
     /// them.
-    fn publish_failing(&self, survey: &Survey) {
+    fn publish_failing(&self, status: &RegistryStatus) {
         use AlarmKind::{CallsFail, InstanceFails, ReleaseFails};
         let is_about_calls =
             |alarm: &Alarm| matches!(alarm.kind(), CallsFail | ReleaseFails | InstanceFails);
-        let services = survey.services.iter();
+        let services = status.services.iter();
         let failing = services.filter(|service| service.alarms.iter().any(is_about_calls));
         let failing = Arc::new(
             failing
@@ -130,7 +135,7 @@ impl Admin {
 
     /// Sets `since` of the alarms whose start this replica has seen.
     pub(crate) fn add_alarm_times(&self, service: &mut DescribeResponse) {
-        self.monitor.alarm_times.lock().fill_in(service);
+        self.monitor.alarms.lock().add_start_times(&mut service.alarms);
     }
 
     /// The calls to all services in the last hour.
@@ -144,6 +149,6 @@ impl Admin {
     }
 }
 
-fn next_survey(last: &Survey, (minimum, per_service): (Duration, Duration)) -> Instant {
+fn next_status(last: &RegistryStatus, (minimum, per_service): (Duration, Duration)) -> Instant {
     last.began + minimum.max(per_service * last.services.len() as u32)
 }

@@ -20,7 +20,7 @@ const ROLLOUTS_MAX: usize = 100;
 
 /// The descriptions of all services.
 #[derive(Debug)]
-pub(crate) struct Survey {
+pub(crate) struct RegistryStatus {
     pub(super) began: Instant,
     /// The wall clock at `began`.
     pub(crate) at_ms: u64,
@@ -84,7 +84,7 @@ fn is_unhealthy(service: &DescribeResponse) -> bool {
 
 impl Admin {
     /// Describes all services now.
-    pub(super) async fn survey(&self) -> Result<Survey, Status> {
+    pub(super) async fn gather_status(&self) -> Result<RegistryStatus, Status> {
         let (began, at_ms) = (Instant::now(), self.context.now_ms());
         let mut all = self.describe_all(DescribeAllRequest::default()).await?;
         while let Some(last) = all.services.last().filter(|_| all.more) {
@@ -102,7 +102,7 @@ impl Admin {
         let current: HashSet<u64> = current.map(|rollout| rollout.id).collect();
         let mut rollouts = self.recent_rollouts(ROLLOUTS_MAX).await;
         rollouts.retain(|rollout| current.contains(&rollout.id));
-        Ok(Survey {
+        Ok(RegistryStatus {
             registry: self.context.handle.registry(),
             began,
             at_ms,
@@ -114,7 +114,7 @@ impl Admin {
     }
 }
 
-impl Survey {
+impl RegistryStatus {
     fn has_instance_with(&self, service: &DescribeResponse, search: &str) -> bool {
         let name = service.service.parse().ok().filter(|_| search.len() >= 2);
         let found = name.and_then(|name| self.registry.service(&name));

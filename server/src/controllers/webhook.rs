@@ -14,8 +14,9 @@ use tracing::{debug, warn};
 use trimtab_client_core::backoff::Backoff;
 use trimtab_registry::command::Command;
 
-use self::event::{Alarms, Event};
+use self::event::Event;
 use crate::admin::Admin;
+use crate::admin::monitor::alarm_tracker::AlarmTracker;
 use crate::replica::context::Context;
 use crate::tasks::{joined, ticks};
 use crate::webhook_sender::Sender;
@@ -35,7 +36,7 @@ const QUEUED_MAX: usize = 8;
 /// The deliveries of one term. Dropping it ends them.
 #[derive(Default)]
 struct Deliveries {
-    alarms: Alarms,
+    alarms: AlarmTracker,
     /// The events of alarms that wait, by subject. Those of rollouts wait in the registry.
     queued: BTreeMap<String, VecDeque<Event>>,
     /// Each task returns its subject.
@@ -67,8 +68,8 @@ impl Deliveries {
             self.busy.remove(&subject);
         }
         let changes = admin
-            .last_survey()
-            .map(|survey| self.alarms.update(&survey));
+            .last_status()
+            .map(|status| event::of_alarms(&mut self.alarms, &status));
         for event in changes.into_iter().flatten() {
             let queue = self.queued.entry(event.subject.clone()).or_default();
             queue.push_back(event);

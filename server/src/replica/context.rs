@@ -84,7 +84,7 @@ pub struct Context {
     pub rollouts: Arc<Mutex<Option<Controller>>>,
     pub scraper: Arc<Scraper>,
     pub prometheus: Arc<PrometheusSettings>,
-    /// The services with an alarm about failed calls, as of the last survey.
+    /// The services with an alarm about failed calls, as of the last status.
     pub failing: watch::Sender<Arc<BTreeSet<ServiceName>>>,
     /// Notices when callers lose their replica.
     pub poller: Arc<Poller>,

@@ -16,7 +16,7 @@ pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) ->
     let more = (conflicts.len() + claims.len()).saturating_sub(DESCRIBED_MAX);
     if more > 0 {
         let message = format!("several processes registered {more} more addresses of this service");
-        alarms.push(alarm(AlarmKind::AddressConflict, message));
+        alarms.push(alarm(AlarmKind::InstanceConflict, message));
     }
     alarms
 }
@@ -42,7 +42,7 @@ fn of_conflict(conflict: &AddressConflict) -> Option<Alarm> {
     Some(Alarm {
         advice: format!("Stop the process that does not listen there{or}"),
         action,
-        ..alarm(AlarmKind::AddressConflict, message)
+        ..alarm(AlarmKind::InstanceConflict, message)
     })
 }
 
@@ -80,6 +80,6 @@ fn of_claim(claim: &UnprovenClaim) -> Alarm {
     Alarm {
         advice,
         action: command(drain),
-        ..alarm(AlarmKind::AddressConflict, message)
+        ..alarm(AlarmKind::InstanceConflict, message)
     }
 }

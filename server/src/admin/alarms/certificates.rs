@@ -185,7 +185,7 @@ fn different_cas(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let message = format!("replicas {first} and {other} trust different CAs");
     Some(Alarm {
         advice: format!("Put the same {CA_FILE} into the --tls directory of all replicas"),
-        ..alarm(AlarmKind::DifferentCas, message)
+        ..alarm(AlarmKind::CertificateInvalid, message)
     })
 }
 

@@ -57,7 +57,7 @@ fn no_leader(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<
         let message = format!("replica {id} has no connection to the leader, replica {leader}");
         return Some(Alarm {
             advice: "Look at the network between them".to_owned(),
-            ..of_replica(id, AlarmKind::LinkBroken, message)
+            ..of_replica(id, AlarmKind::ReplicaUnreachable, message)
         });
     }
     let voters = replicas.iter().filter(|replica| !replica.is_learner);
@@ -75,15 +75,15 @@ fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
     } = replica;
     let (kind, message) = if !replica.reachable {
         // The error names the replica and the address.
-        (AlarmKind::ReplicaDown, error.clone())
+        (AlarmKind::ReplicaUnreachable, error.clone())
     } else if !error.is_empty() {
         (
-            AlarmKind::ReplicaDown,
+            AlarmKind::ReplicaUnreachable,
             format!("replica {id} has stopped: {error}"),
         )
     } else if !halted.is_empty() {
         (
-            AlarmKind::ReplicaHalted,
+            AlarmKind::ReplicaDisk,
             format!("replica {id} is halted: {halted}"),
         )
     } else {
@@ -134,7 +134,7 @@ fn disk_low(replica: &ReplicaStatus) -> Option<Alarm> {
     let message = format!("replica {id} has {mebibytes} MiB left on the disk with its data");
     Some(Alarm {
         advice: "Make room. When the disk is full, the replica halts".to_owned(),
-        ..of_replica(id, AlarmKind::DiskLow, message)
+        ..of_replica(id, AlarmKind::ReplicaDisk, message)
     })
 }
 
@@ -145,7 +145,7 @@ fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
             format!("replica {id} has {open} of at most {max} connections, and refuses more");
         Alarm {
             advice: "Find the clients that open them, or raise its limit of open files".to_owned(),
-            ..of_replica(id, AlarmKind::ConnectionsLow, message)
+            ..of_replica(id, AlarmKind::Overloaded, message)
         }
     })
 }
@@ -168,7 +168,7 @@ fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<A
                  the replicas. Its log has the cause",
                 replica.address
             ),
-            ..of_replica(id, AlarmKind::LinkBroken, message)
+            ..of_replica(id, AlarmKind::ReplicaUnreachable, message)
         }
     })
 }

@@ -37,7 +37,7 @@ pub(super) fn too_small(small: &TooFewReady) -> Alarm {
     Alarm {
         group: small.group.to_string(),
         advice: format!("Start instances of {}", small.group),
-        ..alarm(AlarmKind::GroupTooSmall, small.to_string())
+        ..alarm(AlarmKind::TooFewInstances, small.to_string())
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) fn lost_capacity(
             group: name.clone(),
             since: since(now_ms, ago),
             advice: format!("Start instances of {name}"),
-            ..alarm(AlarmKind::CapacityLost, message)
+            ..alarm(AlarmKind::TooFewInstances, message)
         }
     })
 }
@@ -76,7 +76,7 @@ pub(super) fn contested_id(id: &InstanceId, registrations: usize) -> Alarm {
     );
     Alarm {
         advice: "Give each process its own id".to_owned(),
-        ..alarm(AlarmKind::InstanceIdConflict, message)
+        ..alarm(AlarmKind::InstanceConflict, message)
     }
 }
 

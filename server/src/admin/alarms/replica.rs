@@ -90,7 +90,7 @@ fn disk_slow(context: &Context) -> Option<Alarm> {
     }
     Some(Alarm {
         advice: "Look at the volume with its data directory".to_owned(),
-        ..of_replica(id, AlarmKind::DiskSlow, message)
+        ..of_replica(id, AlarmKind::ReplicaDisk, message)
     })
 }
 

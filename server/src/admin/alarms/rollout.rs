@@ -56,7 +56,7 @@ pub(in crate::admin) fn alarms(rollout: &Rollout, service: &Service, now_ms: u64
                  {limit}%",
                 canary.control_names()
             ),
-            ..alarm(AlarmKind::ControlTooSmall, finding.message)
+            ..alarm(AlarmKind::TooFewInstances, finding.message)
         });
     }
     alarms

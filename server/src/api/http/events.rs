@@ -142,9 +142,9 @@ impl Feeds {
 
     /// Sends the events of a topic until it has no viewer.
     async fn produce(self: Arc<Self>, topic: Topic, sender: watch::Sender<Bytes>) {
-        // With many services, a new survey would delay the first page.
-        if let (Topic::Overview(selection), Some(survey)) = (&topic, self.admin.last_survey()) {
-            sender.send_replace(encode("status", &survey.page(selection)));
+        // With many services, a new status would delay the first page.
+        if let (Topic::Overview(selection), Some(status)) = (&topic, self.admin.last_status()) {
+            sender.send_replace(encode("status", &status.page(selection)));
         }
         while let Some(period) = self.period_or_end(&topic) {
             let changes = self.context.timeline.changes();
@@ -181,7 +181,7 @@ impl Feeds {
         let admin = &self.admin;
         Ok(match topic {
             Topic::Overview(selection) => {
-                encode("status", &admin.recent_survey().await?.page(selection))
+                encode("status", &admin.recent_status().await?.page(selection))
             }
             Topic::Service(service) => {
                 let service = service.to_string();

@@ -38,8 +38,8 @@ pub(super) async fn get(State(metrics): State<Metrics>, headers: HeaderMap) -> i
     process::register(&mut registry, metrics.context.started.elapsed());
     let own = registry.sub_registry_with_prefix("trimtab");
     replica::register(own, &metrics).await;
-    if let Some(survey) = metrics.admin.last_survey() {
-        own.register_collector(Box::new(ServiceMetrics::new(metrics.context, survey)));
+    if let Some(status) = metrics.admin.last_status() {
+        own.register_collector(Box::new(ServiceMetrics::new(metrics.context, status)));
     }
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let is_open_metrics = accepted.is_some_and(|types| types.contains("openmetrics-text"));

@@ -101,9 +101,9 @@ pub(super) async fn services(
         limit: page_size(query.limit, SERVICES_PER_PAGE_MAX, SERVICES_PER_PAGE_MAX)?,
         all: query.all,
     };
-    let survey = admin.new_survey().await?;
-    let respond = || Json(survey.page(&selection)).into_response();
-    Ok(long_work::run(survey.services.len() > LONG_FROM, respond))
+    let status = admin.new_status().await?;
+    let respond = || Json(status.page(&selection)).into_response();
+    Ok(long_work::run(status.services.len() > LONG_FROM, respond))
 }
 
 pub(super) fn page_size(limit: Option<u32>, default: u32, max: u32) -> Result<usize, HttpError> {

@@ -1,7 +1,5 @@
 //! The events of the webhook, with their JSON (pure). docs/guides/webhook.md describes them.
 
-use std::collections::BTreeMap;
-
 use serde_json::json;
 use trimtab_proto::checksum;
 use trimtab_proto::v1::{Alarm, AlarmKind, Severity};
@@ -11,7 +9,8 @@ use trimtab_registry::rollout::{Notification, NotificationKind, Rollout};
 use trimtab_registry::state::Registry;
 
 use crate::admin::describe_rollout::describe;
-use crate::admin::overview::Survey;
+use crate::admin::monitor::alarm_tracker::{AlarmKey, AlarmTracker, Change};
+use crate::admin::overview::RegistryStatus;
 use crate::webhook_sender::Message;
 
 #[derive(Debug)]
@@ -22,10 +21,6 @@ pub(super) struct Event {
     /// What to propose after the delivery.
     pub(super) confirmation: Option<ConfirmNotification>,
 }
-
-/// The critical alarms of the last survey by subject, each with its service.
-#[derive(Debug, Default)]
-pub(super) struct Alarms(BTreeMap<String, (Option<String>, Alarm)>);
 
 pub(super) fn subject_of(rollout: &Rollout) -> String {
     format!("rollout-{}", rollout.id)
@@ -99,61 +94,39 @@ impl Event {
     }
 }
 
-impl Alarms {
-    /// Returns an event for each critical alarm that has begun or ended since the last survey.
-    pub(super) fn update(&mut self, survey: &Survey) -> Vec<Event> {
-        let of_services = survey.services.iter().flat_map(|service| {
-            service
-                .alarms
-                .iter()
-                .map(|alarm| (Some(&service.service), alarm))
-        });
-        let all = of_services.chain(survey.alarms.iter().map(|alarm| (None, alarm)));
-        let critical = all.filter(|(_, alarm)| match alarm.kind() {
-            // The survey can be from before this replica's election.
-            AlarmKind::NoLeader => false,
-            // The rollout waits for a deploy job that has ended, and has no event for that.
-            AlarmKind::CheckOverdue => true,
-            _ => alarm.severity() == Severity::Critical,
-        });
-        let now = critical.map(|(service, alarm)| {
-            let key = format!("{service:?} {} {}", alarm.kind, alarm.replica_id);
-            (
-                format!("alarm-{:x}", checksum(key.as_bytes())),
-                (service.cloned(), alarm.clone()),
-            )
-        });
-        let before = std::mem::replace(&mut self.0, now.collect());
-        let began = self
-            .0
-            .iter()
-            .filter(|(subject, _)| !before.contains_key(*subject));
-        let ended = before
-            .iter()
-            .filter(|(subject, _)| !self.0.contains_key(*subject));
-        let events = began.chain(ended).map(|(subject, (service, alarm))| {
-            let name = service.as_deref().unwrap_or("the registry");
-            let (kind, text) = if before.contains_key(subject) {
-                (
-                    "alarm.ended",
-                    format!("This alarm of {name} has ended. It said: {}", alarm.message),
-                )
-            } else {
-                ("alarm.began", format!("Alarm of {name}: {alarm}"))
-            };
-            let id = format!("{subject}-{}", survey.at_ms);
-            Event {
-                message: Message {
-                    id,
-                    kind,
-                    at_ms: survey.at_ms,
-                    text,
-                    data: json!({ "service": service, "alarm": alarm }),
-                },
-                confirmation: None,
-                subject: subject.clone(),
-            }
-        });
-        events.collect()
+/// Returns an event for each alarm that needs a person and has begun or ended since the last call.
+/// The first call of a term returns all such alarms, because the last leader may not have sent them.
+pub(super) fn of_alarms(tracker: &mut AlarmTracker, status: &RegistryStatus) -> Vec<Event> {
+    let of_services = status.services.iter().flat_map(|service| &service.alarms);
+    let alarms = of_services.chain(&status.alarms).filter(|alarm| match alarm.kind() {
+        // The status can be from before this replica's election.
+        AlarmKind::NoLeader => false,
+        // The rollout waits for a deploy job that has ended, and has no event for that.
+        AlarmKind::CheckOverdue => true,
+        _ => alarm.severity() == Severity::Critical,
+    });
+    let changes = tracker.update(status.at_ms, alarms).into_iter();
+    changes.map(|(change, alarm)| of_alarm(change, &alarm, status.at_ms)).collect()
+}
+
+fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
+    let service = Some(alarm.service.as_str()).filter(|service| !service.is_empty());
+    let name = service.unwrap_or("the registry");
+    let (kind, text) = match change {
+        Change::Found | Change::Began => ("alarm.began", format!("Alarm of {name}: {alarm}")),
+        Change::Ended => ("alarm.ended", format!("This alarm of {name} has ended. It said: {}", alarm.message)),
+    };
+    let key = format!("{:?}", AlarmKey::of(alarm));
+    let subject = format!("alarm-{:x}", checksum(key.as_bytes()));
+    Event {
+        message: Message {
+            id: format!("{subject}-{at_ms}"),
+            kind,
+            at_ms,
+            text,
+            data: json!({ "service": service, "alarm": alarm }),
+        },
+        confirmation: None,
+        subject,
     }
 }

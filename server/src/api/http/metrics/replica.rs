@@ -20,9 +20,9 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
     register_clients(registry, metrics);
 
     let mut alarms = alarms_of(context, std::slice::from_ref(&status));
-    if let Some(survey) = metrics.admin.last_survey() {
+    if let Some(of_all) = metrics.admin.last_status() {
         let is_new = |alarm: &&Alarm| alarms.iter().all(|own| own.kind != alarm.kind);
-        let of_others: Vec<Alarm> = survey.alarms.iter().filter(is_new).cloned().collect();
+        let of_others: Vec<Alarm> = of_all.alarms.iter().filter(is_new).cloned().collect();
         alarms.extend(of_others);
     }
     let raised = Family::<[(&str, String); 2], Gauge>::default();

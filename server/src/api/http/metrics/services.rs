@@ -1,7 +1,7 @@
 //! Metrics by service and group.
 //!
 //! Counters have the calls that were reported to this replica, so queries add them up. Gauges are
-//! those of the whole cluster at the last survey, so queries take their maximum.
+//! those of the whole cluster at the last status, so queries take their maximum.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -16,7 +16,7 @@ use trimtab_proto::v1::{DescribeResponse, GroupStatus};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::route::WHOLE;
 
-use crate::admin::overview::Survey;
+use crate::admin::overview::RegistryStatus;
 use crate::api::http::metrics::label;
 use crate::replica::context::Context;
 
@@ -90,12 +90,12 @@ const GAUGES: [Definition<DescribeResponse, u32>; 2] = [
 #[derive(Debug)]
 pub(super) struct ServiceMetrics {
     context: Context,
-    survey: Arc<Survey>,
+    status: Arc<RegistryStatus>,
 }
 
 impl ServiceMetrics {
-    pub(super) fn new(context: Context, survey: Arc<Survey>) -> ServiceMetrics {
-        ServiceMetrics { context, survey }
+    pub(super) fn new(context: Context, status: Arc<RegistryStatus>) -> ServiceMetrics {
+        ServiceMetrics { context, status }
     }
 
     fn encode_state(
@@ -210,7 +210,7 @@ impl ServiceMetrics {
 
 impl Collector for ServiceMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut services: Vec<&DescribeResponse> = self.survey.services.iter().collect();
+        let mut services: Vec<&DescribeResponse> = self.status.services.iter().collect();
         // A caller without recent calls keeps the series of its service from coming and going.
         services.sort_by_key(|service| {
             let has_calls = service.totals.is_some_and(|totals| totals.calls > 0);
@@ -223,7 +223,7 @@ impl Collector for ServiceMetrics {
             )
         });
         services.truncate(SERVICES_MAX);
-        let omitted = self.survey.services.len() - services.len();
+        let omitted = self.status.services.len() - services.len();
         let help = "Services that have no metrics, because there are too many";
         gauges(
             &mut encoder,
@@ -232,8 +232,8 @@ impl Collector for ServiceMetrics {
             [(Vec::new(), omitted as f64)],
         )?;
         let help = "When the gauges of services and groups were collected, in seconds since 1970";
-        let at = [(Vec::new(), self.survey.at_ms as f64 / 1_000.0)];
-        gauges(&mut encoder, "survey_timestamp_seconds", help, at)?;
+        let at = [(Vec::new(), self.status.at_ms as f64 / 1_000.0)];
+        gauges(&mut encoder, "status_timestamp_seconds", help, at)?;
         encode_alarms_and_rollouts(&mut encoder, &services)?;
         self.encode_state(&mut encoder, &services)?;
         self.encode_calls(&mut encoder, &services)

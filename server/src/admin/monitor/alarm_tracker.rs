@@ -1,0 +1,112 @@
+//! Finds the alarms that have begun or ended since the last status (pure).
+//!
+//! Alarms are computed anew for each status and are not stored. The timeline and the webhook both
+//! need their changes, and each has a tracker of its own.
+
+use std::collections::BTreeMap;
+
+use trimtab_proto::v1::{Alarm, Severity};
+
+use crate::convert;
+
+/// What makes two alarms the same one. The message is no part of it, because its numbers change.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct AlarmKey {
+    service: String,
+    kind: i32,
+    group: String,
+    replica_id: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct AlarmTracker {
+    /// `None` before the first update.
+    raised: Option<BTreeMap<AlarmKey, Raised>>,
+}
+
+#[derive(Debug)]
+struct Raised {
+    /// `None`: it began before the first update.
+    since_ms: Option<u64>,
+    /// As it was when it began.
+    alarm: Alarm,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Change {
+    /// The alarm was raised already at the first update, so its start is not known.
+    Found,
+    Began,
+    Ended,
+}
+
+impl AlarmKey {
+    pub(crate) fn of(alarm: &Alarm) -> AlarmKey {
+        // A critical alarm is about a whole service. It continues when it names another group.
+        let is_of_group = alarm.severity() != Severity::Critical;
+        AlarmKey {
+            service: alarm.service.clone(),
+            kind: alarm.kind,
+            group: String::from_iter(is_of_group.then_some(alarm.group.as_str())),
+            replica_id: alarm.replica_id,
+        }
+    }
+}
+
+impl AlarmTracker {
+    /// Takes all current alarms, and returns those that have changed.
+    pub(crate) fn update<'a>(&mut self, now_ms: u64, alarms: impl IntoIterator<Item = &'a Alarm>) -> Vec<(Change, Alarm)> {
+        let since_ms = self.raised.is_some().then_some(now_ms);
+        let mut before = self.raised.take().unwrap_or_default();
+        let raised = self.raised.insert(BTreeMap::new());
+        let mut changes = Vec::new();
+        for alarm in alarms {
+            raised.entry(AlarmKey::of(alarm)).or_insert_with_key(|key| {
+                before.remove(key).unwrap_or_else(|| {
+                    changes.push((since_ms.map_or(Change::Found, |_| Change::Began), alarm.clone()));
+                    Raised { since_ms, alarm: alarm.clone() }
+                })
+            });
+        }
+        changes.extend(before.into_values().map(|ended| (Change::Ended, ended.alarm)));
+        changes
+    }
+
+    /// Sets `since` of the alarms that have none, if this tracker has seen them begin.
+    pub(crate) fn add_start_times(&self, alarms: &mut [Alarm]) {
+        for alarm in alarms {
+            let seen = || self.raised.as_ref()?.get(&AlarmKey::of(alarm))?.since_ms;
+            alarm.since = alarm.since.or_else(|| seen().map(convert::timestamp));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn alarm(group: &str, message: &str) -> Alarm {
+        Alarm { group: group.to_owned(), message: message.to_owned(), ..Alarm::default() }
+    }
+
+    #[test]
+    fn alarm_has_a_start_only_if_it_was_seen_to_begin() {
+        let mut tracker = AlarmTracker::default();
+        let (v1, v2) = (alarm("v1", "fails 5%"), alarm("v2", "fails 6%"));
+        assert_eq!(tracker.update(1_000, [&v1]), [(Change::Found, v1.clone())]);
+        assert_eq!(tracker.update(2_000, [&v1, &v2]), [(Change::Began, v2.clone())]);
+        let mut both = [alarm("v1", "fails 7%"), alarm("v2", "fails 7%")];
+        assert_eq!(tracker.update(3_000, &both), []);
+        tracker.add_start_times(&mut both);
+        assert_eq!(both.map(|alarm| alarm.since), [None, Some(convert::timestamp(2_000))]);
+        assert_eq!(tracker.update(4_000, [&v1]), [(Change::Ended, v2)]);
+    }
+
+    #[test]
+    fn outage_continues_when_its_alarm_names_another_group() {
+        let outage = |group| Alarm { severity: Severity::Critical.into(), ..alarm(group, "all calls fail") };
+        let mut tracker = AlarmTracker::default();
+        tracker.update(1_000, [&outage("v1")]);
+        assert_eq!(tracker.update(2_000, [&outage("v2")]), []);
+    }
+}
