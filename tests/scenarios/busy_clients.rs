@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use trimtab_proto::v1::AcksRequest;
 use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::harness::Harness;
 
 /// Longer than a busy machine delays a thread, and short enough to wait for it twice.
@@ -62,7 +62,9 @@ async fn acks_stream_that_is_not_read_does_not_block_other_streams() {
     let mut reading = RoutingClient::new(cluster.channel_as(1, "service/cart"));
     let mut acks = reading.acks(request).await.expect("a stream").into_inner();
     for _ in 0..3 {
-        let answer = timeout(PATIENCE, acks.message()).await.expect("in time");
+        let answer = timeout(WAIT_TIMEOUT, acks.message())
+            .await
+            .expect("in time");
         assert!(!answer.expect("no error").expect("an answer").complete);
     }
 }

@@ -5,14 +5,14 @@ use trimtab_admin::change::ChangeOptions;
 use trimtab_admin::rollout::{Start, Steering};
 use trimtab_proto::v1::{GroupRef, RolloutAction, RolloutState};
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn route_and_rollout_are_those_of_one_revision() {
     let cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
-    let operator = cluster.operator_of(1).with_deadline(PATIENCE);
+    let operator = cluster.operator_of(1).with_deadline(WAIT_TIMEOUT);
     let start = Start {
         canaries: vec![GroupRef {
             service: "catalog".to_owned(),

@@ -47,7 +47,7 @@ async fn drain_that_is_renewed_while_others_expire_stays() {
             }
         }
     };
-    let first_end = tokio::time::timeout(trimtab_tests::eventually::PATIENCE, first_end);
+    let first_end = tokio::time::timeout(trimtab_tests::eventually::WAIT_TIMEOUT, first_end);
     first_end.await.expect("a drain ends");
     drain("i198", None).await;
 

@@ -18,7 +18,7 @@ use trimtab_proto::v1::{
     RemoveReplicaRequest, WatchRequest,
 };
 use trimtab_tests::cluster::{Cluster, address_of};
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::watch_stream::Watch;
 use trimtab_tls::Expected;
 use trimtab_tls::connect::connect;
@@ -81,7 +81,9 @@ async fn refusal(cluster: &Cluster, address: SocketAddr) -> Option<String> {
 /// Reads a stream until it ends.
 async fn ended<T>(mut stream: Streaming<T>) {
     let reading = async { while let Ok(Some(_)) = stream.message().await {} };
-    timeout(PATIENCE, reading).await.expect("the stream ends");
+    timeout(WAIT_TIMEOUT, reading)
+        .await
+        .expect("the stream ends");
 }
 
 #[tokio::test(flavor = "multi_thread")]

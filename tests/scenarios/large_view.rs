@@ -1,4 +1,4 @@
-//! The largest view, and the receive limit that a stock gRPC client needs for it.
+//! The largest view, and the receive limit that a plain gRPC client needs for it.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use trimtab_registry::name::{
 };
 use trimtab_tests::cluster::Cluster;
 
-/// The receive limit for stock clients in bytes, from the documentation of `Discovery` in
+/// The receive limit for third-party clients in bytes, from the documentation of `Discovery` in
 /// discovery_service.proto.
 const RECEIVE_BYTES_MAX: usize = 67_108_864;
 
@@ -48,7 +48,7 @@ fn largest_view_is_below_the_documented_receive_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn view_above_4_mib_reaches_stock_client_with_the_documented_limit() {
+async fn view_above_4_mib_reaches_xds_client_with_the_documented_limit() {
     let cluster = Cluster::start(1).await;
     // Equal values would be sent only once.
     let metadata = |batch: u32, number: u32| -> BTreeMap<String, String> {

@@ -30,7 +30,7 @@ use trimtab_server::node::Node;
 use trimtab_server::raft::entry::encode_state;
 use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::harness::config_at;
 
 use self::actors::{instance, start_caller};
@@ -45,7 +45,7 @@ async fn switch(operator: &AdminClient, group: &str) -> u64 {
         force: true,
         ..ChangeOptions::default()
     };
-    let patient = operator.clone().with_deadline(PATIENCE);
+    let patient = operator.clone().with_deadline(WAIT_TIMEOUT);
     let outcome = patient.shift(&shifts, &options).await.expect("switched");
     outcome.revision
 }
@@ -66,13 +66,13 @@ async fn rollback(operator: &AdminClient) -> u64 {
         force: true,
         ..ChangeOptions::default()
     };
-    let patient = operator.clone().with_deadline(PATIENCE);
+    let patient = operator.clone().with_deadline(WAIT_TIMEOUT);
     let outcome = patient.rollback(&targets, &options).await;
     outcome.expect("rolled back").revision
 }
 
 async fn view(operator: &AdminClient) -> ServiceView {
-    let patient = operator.clone().with_deadline(PATIENCE);
+    let patient = operator.clone().with_deadline(WAIT_TIMEOUT);
     patient.resolve("catalog", true).await.expect("resolved")
 }
 
@@ -424,7 +424,7 @@ async fn a_snapshot_is_saved_at_any_replica_while_writes_go_on() {
         assert!(found, "the file must contain the acknowledged instance");
     }
     stop.store(true, Ordering::Relaxed);
-    let written = tokio::time::timeout(PATIENCE, writer).await;
+    let written = tokio::time::timeout(WAIT_TIMEOUT, writer).await;
     assert!(written.expect("ends").expect("no write failed") > 0);
 }
 

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 
 const REPLICA: &str = "replica/1";
 const OPERATOR: &str = "operator/ann";
@@ -139,7 +139,7 @@ async fn is_refused(channel: Channel, request: &str) -> bool {
     let codec: ProstCodec<(), ()> = ProstCodec::default();
     // This waits only for the headers. Some requests open a stream that does not end.
     let answer = client.server_streaming(Request::new(()), path, codec);
-    let answer = timeout(PATIENCE, answer).await.expect(request);
+    let answer = timeout(WAIT_TIMEOUT, answer).await.expect(request);
     let refusal = format!("{} (", request.rsplit('/').next().unwrap_or_default());
     match answer {
         Err(status) if status.code() == Code::PermissionDenied => {

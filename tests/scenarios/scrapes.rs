@@ -20,7 +20,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 
 /// Registers an instance. Its endpoint behaves as the `path` says.
 async fn instance(client: &Client, service: &str, group: &str, path: &'static str) -> Registration {
@@ -85,7 +85,7 @@ fn inspect(service: &str) -> InspectMetricsRequest {
 fn clients(cluster: &Cluster) -> (Client, AdminClient) {
     (
         Client::new(&cluster.endpoints()).expect("a client"),
-        cluster.operator().with_deadline(PATIENCE),
+        cluster.operator().with_deadline(WAIT_TIMEOUT),
     )
 }
 
@@ -198,13 +198,13 @@ async fn canary_whose_endpoint_hangs_is_held_and_delays_no_other_rollout() {
     let mut cluster = Cluster::start(3).await;
     let (client, operator) = clients(&cluster);
     let mut instances = Vec::new();
-    for (service, path) in [("stuck", "/hangs"), ("sound", "/busy")] {
+    for (service, path) in [("stuck", "/hangs"), ("good", "/busy")] {
         instances.push(instance(&client, service, "v1", "/busy").await);
         instances.push(instance(&client, service, "v2", path).await);
         start(&operator, service, plan(6)).await;
     }
     cluster.stop(cluster.leader().await).await;
-    until(&operator, "sound", is_in(RolloutState::Done)).await;
+    until(&operator, "good", is_in(RolloutState::Done)).await;
     // On a busy machine, the rollout may first be held because it has too few calls.
     let reason = "instance v2 cannot be read: its response did not end";
     until(&operator, "stuck", |status| {

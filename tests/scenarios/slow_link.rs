@@ -9,7 +9,7 @@ use trimtab_client::registry::Replicas;
 use trimtab_proto::v1::{Instance, RegisterBatchRequest, RegisterRequest};
 use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::harness::Harness;
 use trimtab_tests::proxy::{Proxy, Slowness};
 
@@ -67,7 +67,7 @@ async fn snapshot_that_takes_more_than_a_minute_reaches_a_new_replica() {
         .await
         .expect("added");
     let node = starting.await.expect("no panic").expect("it starts");
-    let ready = timeout(2 * PATIENCE, node.ready()).await;
+    let ready = timeout(2 * WAIT_TIMEOUT, node.ready()).await;
     assert_eq!(ready, Ok(Ok(())));
     assert_eq!(cluster.status(2).await[1].instances, 750);
 }
@@ -91,6 +91,9 @@ async fn large_view_reaches_a_caller() {
     let cluster = registry(1).await;
     let link = slow_link(&cluster.endpoints());
     let client = Client::new(&link.address()).expect("valid");
-    let balancer = client.service("catalog").startup_timeout(PATIENCE).await;
+    let balancer = client
+        .service("catalog")
+        .startup_timeout(WAIT_TIMEOUT)
+        .await;
     balancer.expect("the first view");
 }

@@ -12,7 +12,7 @@ use trimtab_proto::v1::watch_response::Kind as Answer;
 use trimtab_proto::v1::{AcksRequest, GroupLoad, LoadReports, Subscribe, ViewUpdate, WatchRequest};
 use trimtab_server::callers::connected::BACK_WITHIN;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::watch_stream::Watch;
 
 async fn switch(cluster: &Cluster, service: &str, group: &str) -> u64 {
@@ -167,7 +167,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         end_streams_after: None,
         expected_route_revision: None,
     };
-    let operator = cluster.operator().with_deadline(PATIENCE);
+    let operator = cluster.operator().with_deadline(WAIT_TIMEOUT);
     let refused = operator
         .teardown(&teardown, &ChangeOptions::default())
         .await;

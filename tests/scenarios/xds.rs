@@ -1,4 +1,4 @@
-//! xDS over real sockets. The tests send the messages of the clients themselves. `cli/tests/stock`
+//! xDS over real sockets. The tests send the messages of the clients themselves. `cli/tests/interop`
 //! has real clients.
 
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use trimtab_server::api::xds::names::Type;
 use trimtab_server::callers::callers_file;
 use trimtab_server::replica::context::NEW_FOR;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 
 /// An ADS stream. The test sends its messages.
 struct Ads {
@@ -78,7 +78,7 @@ impl Ads {
 
     /// Reads the next response, which must have this type. Acknowledges it.
     async fn take(&mut self, kind: Type, name: &str) -> DiscoveryResponse {
-        let next = tokio::time::timeout(PATIENCE, self.responses.next());
+        let next = tokio::time::timeout(WAIT_TIMEOUT, self.responses.next());
         let response = next
             .await
             .expect("in time")
@@ -216,7 +216,9 @@ async fn replica_without_quorum_sends_xds_clients_away_then_serves_what_it_knows
         cluster.stop(id).await;
     }
     let ended = async { while let Some(Ok(_)) = ads.responses.next().await {} };
-    tokio::time::timeout(PATIENCE, ended).await.expect("ended");
+    tokio::time::timeout(WAIT_TIMEOUT, ended)
+        .await
+        .expect("ended");
     let connect = async || TcpStream::connect(address).await.map(drop);
     let refused = eventually(
         "the replica to close its xDS address",
@@ -495,7 +497,7 @@ async fn calls_that_xds_clients_report_are_counted_with_the_others() {
 async fn changes_wait_for_the_callers_of_a_replica_that_was_just_removed() {
     let cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
-    let operator = cluster.operator_of(1).with_deadline(PATIENCE);
+    let operator = cluster.operator_of(1).with_deadline(WAIT_TIMEOUT);
     operator.transfer_leadership(Some(1)).await.expect("leads");
     let mut callers = Vec::new();
     for replica in [1, 3] {

@@ -45,7 +45,7 @@ pub(crate) struct Member {
 
 impl Member {
     /// READY and connected.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.is_ready && self.state == ConnectionState::Connected
     }
 }
@@ -164,7 +164,7 @@ fn carrying(weight: u32, candidates: &[Member]) -> Option<Carrying> {
             .iter()
             .filter(|member| member.state == ConnectionState::Connected)
     };
-    let is_preferred = |member: &&Member| member.is_sound() && !member.is_ejected;
+    let is_preferred = |member: &&Member| member.is_healthy() && !member.is_ejected;
     let whole: u32 = connected().map(|member| member.capacity).sum();
     let preferred: u32 = connected()
         .filter(is_preferred)

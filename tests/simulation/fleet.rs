@@ -218,8 +218,8 @@ impl Instance {
             (Some(lease), _) if self.next_renewal <= now => {
                 let (via, key) = (self.replica, lease.clone());
                 // Without an answer, it asks the next replica well before the TTL is over.
-                let patience = self.ttl.as_millis() / 6;
-                self.ask(now + patience, Request::Renew { via, key }, out);
+                let time_limit = self.ttl.as_millis() / 6;
+                self.ask(now + time_limit, Request::Renew { via, key }, out);
             }
             _ => {}
         }

@@ -264,7 +264,7 @@ impl Host {
             stopping: false,
             done: Done::default(),
         };
-        host.note_standing();
+        host.note_position();
         Ok(host)
     }
 
@@ -373,7 +373,7 @@ impl Host {
             self.snapshot_task = Some(task.run());
         }
         self.fix_election_timeout();
-        self.note_standing();
+        self.note_position();
         self.collect(before);
         worked?;
         self.answer_asked()?;
@@ -381,7 +381,7 @@ impl Host {
         Ok(())
     }
 
-    fn note_standing(&mut self) {
+    fn note_position(&mut self) {
         let status = self.engine.status();
         self.role = status.role;
         self.leader_id = status.leader_id;

@@ -39,7 +39,7 @@ struct Job {
     deadline: u64,
     attempts: u32,
     /// Whether an attempt may still take effect.
-    in_doubt: bool,
+    has_unknown_outcome: bool,
 }
 
 impl World {
@@ -235,8 +235,8 @@ impl World {
     /// without the replica whose disk may be damaged.
     fn bears(&self, members: &Members, voters: &[u64], lost: Option<u64>) -> bool {
         let is_lost = |id: &&u64| {
-            let of_doubt = [lost, self.flipped].contains(&Some(**id));
-            of_doubt || members.membership.get(**id).is_some() && self.is_gone(members, **id)
+            let is_uncertain = [lost, self.flipped].contains(&Some(**id));
+            is_uncertain || members.membership.get(**id).is_some() && self.is_gone(members, **id)
         };
         voters.iter().filter(is_lost).count() * 2 < voters.len()
     }
@@ -256,7 +256,7 @@ impl World {
             call: 0,
             deadline: 0,
             attempts: 0,
-            in_doubt: false,
+            has_unknown_outcome: false,
         });
         self.ask();
     }
@@ -268,7 +268,7 @@ impl World {
             return;
         };
         // The last attempt had no answer, so it may have taken effect, or may still do so.
-        job.in_doubt |= job.deadline > 0;
+        job.has_unknown_outcome |= job.deadline > 0;
         job.attempts += 1;
         job.deadline = until;
         job.call = self.operator.calls;
@@ -307,12 +307,12 @@ impl World {
             }
             Reply::Refused
                 if !is_taken(&job.change, &members)
-                    && (!job.in_doubt || job.attempts > ATTEMPTS_MAX) =>
+                    && (!job.has_unknown_outcome || job.attempts > ATTEMPTS_MAX) =>
             {
                 self.operator.job = None;
             }
             Reply::Unknown => {
-                job.in_doubt = true;
+                job.has_unknown_outcome = true;
                 job.deadline = now;
             }
             // The operator asks again at its next check.

@@ -67,7 +67,7 @@ struct UnderWay {
     deadline: u64,
     attempts: u32,
     /// Whether an attempt may still take effect.
-    in_doubt: bool,
+    has_unknown_outcome: bool,
 }
 
 impl Script {
@@ -97,7 +97,7 @@ impl Script {
         match &mut self.under_way {
             Some(waiting) if waiting.deadline > now => {}
             Some(waiting) => {
-                waiting.in_doubt = true;
+                waiting.has_unknown_outcome = true;
                 self.try_again(now, moment, chance, out);
             }
             None if self.is_over || now < self.rests_until => {}
@@ -111,7 +111,7 @@ impl Script {
                     call: 0,
                     deadline: 0,
                     attempts: 0,
-                    in_doubt: false,
+                    has_unknown_outcome: false,
                 });
                 self.try_again(now, moment, chance, out);
             }
@@ -211,12 +211,12 @@ impl Script {
                 self.finish(moment, told);
             }
             Reply::Unknown => {
-                waiting.in_doubt = true;
+                waiting.has_unknown_outcome = true;
                 self.try_again(now, moment, chance, out);
             }
             // Nothing was done. Sometimes the script gives up here.
             _ if chance.per_mille(400) => {
-                if !waiting.in_doubt {
+                if !waiting.has_unknown_outcome {
                     waiting.ask = None;
                 }
                 self.finish(moment, None);
@@ -230,7 +230,7 @@ impl Script {
             return;
         };
         if waiting.attempts >= ATTEMPTS_MAX {
-            let nothing_done = !waiting.in_doubt;
+            let nothing_done = !waiting.has_unknown_outcome;
             if nothing_done {
                 waiting.ask = None;
             }

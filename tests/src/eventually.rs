@@ -7,20 +7,20 @@ use tokio::time::{Instant, sleep};
 
 /// The time limit for a condition, long enough for a busy machine. Only a test that fails waits
 /// this long.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls `ask` until its answer satisfies `is_done`, and returns that answer.
 ///
 /// # Panics
-/// After [`PATIENCE`], with `what` and the last answer.
+/// After [`WAIT_TIMEOUT`], with `what` and the last answer.
 pub async fn eventually<T: Debug>(
     what: &str,
     mut ask: impl AsyncFnMut() -> T,
     is_done: impl Fn(&T) -> bool,
 ) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let answer = ask().await;
         if is_done(&answer) {
@@ -28,7 +28,7 @@ pub async fn eventually<T: Debug>(
         }
         assert!(
             Instant::now() < deadline,
-            "waited {PATIENCE:?} for {what}; the last answer was {answer:?}"
+            "waited {WAIT_TIMEOUT:?} for {what}; the last answer was {answer:?}"
         );
         sleep(POLL_INTERVAL).await;
     }
@@ -37,7 +37,7 @@ pub async fn eventually<T: Debug>(
 /// Waits until `condition` is true.
 ///
 /// # Panics
-/// After [`PATIENCE`], with `what`.
+/// After [`WAIT_TIMEOUT`], with `what`.
 pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     eventually(what, async || condition(), |is_true| *is_true).await;
 }
@@ -45,9 +45,9 @@ pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 /// Calls `ask` until it returns a value. For tests without an async runtime.
 ///
 /// # Panics
-/// After [`PATIENCE`], with `what`.
+/// After [`WAIT_TIMEOUT`], with `what`.
 pub fn wait_until<T>(what: &str, ask: impl FnMut() -> Option<T>) -> T {
-    wait_at_most(PATIENCE, ask).unwrap_or_else(|| panic!("waited {PATIENCE:?} for {what}"))
+    wait_at_most(WAIT_TIMEOUT, ask).unwrap_or_else(|| panic!("waited {WAIT_TIMEOUT:?} for {what}"))
 }
 
 /// Calls `ask` until it returns a value, or until `time` has passed.

@@ -13,7 +13,7 @@ pub use rustix::process::Signal;
 use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
-use crate::eventually::{PATIENCE, wait_until};
+use crate::eventually::{WAIT_TIMEOUT, wait_until};
 
 /// A command without the `TRIMTAB_*` variables of the environment.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
@@ -165,7 +165,7 @@ impl Process {
             .as_ref()
             .expect("start_with_lines started the program");
         let lines = lines.lock();
-        let line = lines.recv_timeout(PATIENCE);
+        let line = lines.recv_timeout(WAIT_TIMEOUT);
         line.unwrap_or_else(|error| panic!("no line of {}: {error}", self.name))
     }
 

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tonic::transport::server::TcpIncoming;
 
-use crate::eventually::{PATIENCE, wait_until};
+use crate::eventually::{WAIT_TIMEOUT, wait_until};
 
 /// A server with its own thread. Dropping this value kills the server.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Server {
     pub fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             // A thread of an async runtime cannot wait until another runtime ends.
-            let ended = thread::spawn(move || runtime.shutdown_timeout(PATIENCE));
+            let ended = thread::spawn(move || runtime.shutdown_timeout(WAIT_TIMEOUT));
             ended.join().expect("the runtime ends");
         }
     }

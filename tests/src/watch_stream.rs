@@ -13,7 +13,7 @@ use trimtab_proto::v1::{
 };
 
 use crate::cluster::Cluster;
-use crate::eventually::PATIENCE;
+use crate::eventually::WAIT_TIMEOUT;
 
 /// An open watch stream. It sends no ack by itself.
 #[derive(Debug)]
@@ -116,7 +116,7 @@ impl Watch {
     /// # Panics
     /// When no message comes in time.
     pub async fn next_result(&mut self) -> Result<WatchResponse, Status> {
-        let answer = tokio::time::timeout(PATIENCE, self.responses.next()).await;
+        let answer = tokio::time::timeout(WAIT_TIMEOUT, self.responses.next()).await;
         answer.expect("a message in time").expect("an open stream")
     }
 

@@ -138,7 +138,7 @@ async fn send_when_unused(
                 .await
                 .unwrap_or_default();
             if status
-                .stock_callers
+                .third_party_callers
                 .iter()
                 .any(|caller| caller.kind == eureka::CALLER_KIND)
             {

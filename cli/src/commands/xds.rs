@@ -1,4 +1,4 @@
-//! `trimtab xds`: prints the configuration with which stock gRPC clients and Envoy follow the
+//! `trimtab xds`: prints the configuration with which gRPC's own clients and Envoy follow the
 //! registry.
 
 use std::net::{IpAddr, SocketAddr};

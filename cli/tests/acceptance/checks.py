@@ -1,4 +1,4 @@
-"""The checks. Each takes a Stage, raises Failed if it does not pass, and may return figures for its line."""
+"""The checks. Each takes a Stage, raises Failed if it does not pass, and may return numbers for its line."""
 
 import random
 import sys
@@ -198,9 +198,9 @@ def kills(stage):
     stage.must(f"rollback {stage.service} {NEW}")
     kill_in("rolled_back")
     delay, case = max(delays)
-    figures = f"{len(delays)} kills, continued within {delay:.1f} s ({case}); the steps took {times} s"
-    require(delay <= 10 and stage.failed == 0, figures)
-    return figures
+    numbers = f"{len(delays)} kills, continued within {delay:.1f} s ({case}); the steps took {times} s"
+    require(delay <= 10 and stage.failed == 0, numbers)
+    return numbers
 
 
 def by_hand(stage):
@@ -377,5 +377,5 @@ for client in ("envoy", "grpcio"):
         "fails-3-percent": ("--fail 3%", 40, is_rolled_back, 10, "The threshold is"),
         "800ms-longer": ("--slow 41", 40, *slow),
     }.items():
-        CHECKS[f"stock-{name}-{client}"] = partial(bad_release, *release, client)
-    CHECKS[f"stock-not-found-{client}"] = partial(not_found, client)
+        CHECKS[f"xds-{name}-{client}"] = partial(bad_release, *release, client)
+    CHECKS[f"xds-not-found-{client}"] = partial(not_found, client)

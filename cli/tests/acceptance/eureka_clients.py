@@ -6,7 +6,7 @@ import time
 from spring_stage import http, shop
 from stage import NEW, OLD, ROOT, Failed, free_addresses, require, until
 
-SOURCES, INSTALLED = ROOT / "cli/tests/stock/eureka", ROOT / "target/clients/eureka"
+SOURCES, INSTALLED = ROOT / "cli/tests/interop/eureka", ROOT / "target/clients/eureka"
 PORTS = {OLD: "41", NEW: "42"}
 
 
@@ -97,7 +97,7 @@ def webclient(start):
     began = time.monotonic()
     stage.must(f"rollback catalog {NEW} --wait")
     seconds = time.monotonic() - began
-    names = [each["name"] for each in stage.registry.json("status catalog")["stock_callers"]]
+    names = [each["name"] for each in stage.registry.json("status catalog")["third_party_callers"]]
     require(names == ["127.0.0.1, ReactorNetty"], f"the callers are {names}")
     stage.must(f"teardown catalog {NEW}")
 

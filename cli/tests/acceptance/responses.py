@@ -59,7 +59,7 @@ def heap_megabytes(pid):
 def random_names(stage):
     """Each of 100,000 responses has a new name of a header, of a cookie and of a field."""
     for group, release in ((OLD, "control"), (NEW, "canary")):
-        serve(stage, group, ["node", ROOT / "cli/tests/stock/responses.js", release])
+        serve(stage, group, ["node", ROOT / "cli/tests/interop/responses.js", release])
     connection = HTTPConnection(stage.start_envoy(stage.processes.directory / "bootstrap.json").removeprefix("http://"))
     stage.start("--steps 50% --bake 1h --ignore latency")
     children = Path(f"/proc/{stage.registry.harness.pid}/task").glob("*/children")
@@ -73,9 +73,9 @@ def random_names(stage):
         return [heap_megabytes(pid) for pid in pids]
 
     before, after = megabytes_after(20_000), megabytes_after(100_000)
-    figures = ", ".join(f"{old:.1f} to {new:.1f} MB" for old, new in zip(before, after))
-    require(all(new < old + 5 for old, new in zip(before, after)), f"the memory has grown: {figures}")
+    numbers = ", ".join(f"{old:.1f} to {new:.1f} MB" for old, new in zip(before, after))
+    require(all(new < old + 5 for old, new in zip(before, after)), f"the memory has grown: {numbers}")
     signals = stage.reaches(["progressing"], MINUTE)["targets"][0]["analysis"]["signals"]
     [signal] = (signal for signal in signals if signal["name"] == "responses")
     require(signal["answer"] == "passes", f"the signal is {signal}")
-    return f"Envoy and the replicas went from {figures}; {signal['message']}"
+    return f"Envoy and the replicas went from {numbers}; {signal['message']}"

@@ -120,7 +120,8 @@ fn until_alarm(registry: &Registry, id: u64) {
     wait_until("the alarm replica_disk", || {
         let status = registry.run(&["cluster", "status", "--output", "json"]);
         let status: Value = serde_json::from_str(&status.stdout).ok()?;
-        let names_it = |alarm: &&Value| alarm["kind"] == "replica_disk" && alarm["replica_id"] == id;
+        let names_it =
+            |alarm: &&Value| alarm["kind"] == "replica_disk" && alarm["replica_id"] == id;
         status["alarms"].as_array()?.iter().find(names_it).map(drop)
     });
 }

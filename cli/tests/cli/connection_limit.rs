@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpSocket;
 use trimtab_tests::certificates::Certificates;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::process::{Process, user_command};
 use trimtab_tls::Expected;
 use trimtab_tls::connect::connect;
@@ -31,7 +31,7 @@ const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 fn is_served(mut connection: &TcpStream) -> bool {
     // This can fail if the server has closed the connection. Then the read fails too.
     let _ = connection.write_all(GREETING);
-    connection.set_read_timeout(Some(PATIENCE)).unwrap();
+    connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     match connection.read(&mut [0; 1]) {
         Ok(read) => read > 0,
         Err(error) => {
@@ -191,7 +191,7 @@ fn callers_leave_connections_for_the_other_replicas() {
     let address = addresses[0].parse().unwrap();
     for stage in ["founding", "restart"] {
         let first = start("1");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut callers = Vec::new();
         loop {
             assert!(Instant::now() < deadline, "{stage}: {}", callers.len());

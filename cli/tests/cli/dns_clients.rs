@@ -11,7 +11,7 @@ use hickory_server::proto::rr::RecordType;
 use tokio::runtime::Runtime;
 use trimtab_client::{Client, Registration};
 use trimtab_tests::address::unused_address;
-use trimtab_tests::eventually::{PATIENCE, wait_at_most, wait_until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most, wait_until};
 use trimtab_tests::harness::Harness;
 use trimtab_tests::process::{Process, user_command};
 use trimtab_tests::registry::Registry;
@@ -134,7 +134,7 @@ fn haproxy_gets_the_shares_of_the_groups_and_keeps_its_servers() {
         for payload in [512, 1_232] {
             let haproxy = Haproxy::start(&catalog, payload);
             let mut weights = BTreeMap::new();
-            let is_right = wait_at_most(PATIENCE, || {
+            let is_right = wait_at_most(WAIT_TIMEOUT, || {
                 weights = haproxy.weights();
                 ((percent_of_v2(&weights) - f64::from(percent)).abs() < 0.3).then_some(())
             });

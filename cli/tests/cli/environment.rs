@@ -9,7 +9,7 @@ use std::process::Stdio;
 
 use tempfile::TempDir;
 use trimtab_tests::address::unused_address;
-use trimtab_tests::eventually::{PATIENCE, wait_until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 use trimtab_tests::process::{Process, Signal, log_file, user_command};
 
 use crate::process::{TRIMTAB, run, start_registry};
@@ -61,7 +61,7 @@ fn full_socket() -> (UnixStream, UnixStream) {
     let (reader, mut writer) = UnixStream::pair().unwrap();
     writer.set_nonblocking(true).unwrap();
     assert!((0..1 << 20).any(|_| writer.write(&[b'\n'; 1_024]).is_err()));
-    reader.set_read_timeout(Some(PATIENCE)).unwrap();
+    reader.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     (reader, writer)
 }
 

@@ -46,11 +46,11 @@ fn commands_know_a_caller_only_for_the_listed_services() {
         .map(|(service, at)| registry.register(service, "v1", "a", at));
     assert_eq!(caller.poll(&address), Ok(vec![(1001, 1), (1003, 1)]));
     assert_eq!(
-        registry.json(&["status", "other"])["stock_callers"],
+        registry.json(&["status", "other"])["third_party_callers"],
         json!([])
     );
     assert_eq!(
-        registry.json(&["status", "catalog"])["stock_callers"][0]["kind"],
+        registry.json(&["status", "catalog"])["third_party_callers"][0]["kind"],
         "Eureka"
     );
     let warned = registry
@@ -267,7 +267,7 @@ fn new_caller_does_not_count_for_one_that_has_lost_its_replica() {
     wait_until("the ack", || {
         lost.poll(&address).unwrap();
         let status = registry.json(&["status", "catalog"]);
-        (status["stock_callers"][0]["revision"].as_u64() >= status["revision"].as_u64())
+        (status["third_party_callers"][0]["revision"].as_u64() >= status["revision"].as_u64())
             .then_some(())
     });
     registry.stop(1);

@@ -14,7 +14,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::harness::Harness;
 use trimtab_tests::registry::Registry;
 
@@ -40,10 +40,10 @@ fn question(name: &str, wanted: RecordType) -> Vec<u8> {
 /// Sends a DNS query over UDP. Repeats it if there is no response within 2 seconds.
 pub(crate) fn ask(dns: &str, name: &str, wanted: RecordType) -> Message {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let patience = Duration::from_secs(2);
-    socket.set_read_timeout(Some(patience)).unwrap();
+    let time_limit = Duration::from_secs(2);
+    socket.set_read_timeout(Some(time_limit)).unwrap();
     let mut buffer = [0; 1_500];
-    for _ in 0..PATIENCE.as_secs() / patience.as_secs() {
+    for _ in 0..WAIT_TIMEOUT.as_secs() / time_limit.as_secs() {
         socket.send_to(&question(name, wanted), dns).unwrap();
         if let Ok(length) = socket.recv(&mut buffer) {
             return Message::from_vec(&buffer[..length]).unwrap();
@@ -115,7 +115,7 @@ fn dns_follows_a_switch_and_is_waited_for() {
         early.stderr
     );
     let status = registry.json(&["status", "catalog"]);
-    let caller = &status["stock_callers"][0];
+    let caller = &status["third_party_callers"][0];
     assert_eq!(caller["kind"], "DNS");
     assert!(caller["revision"].as_u64() < status["route_revision"].as_u64());
 
@@ -230,7 +230,7 @@ fn subscription() -> Vec<u8> {
 /// Sends `opening` to the xDS port. Returns whether the response contains `catalog`.
 fn is_told(registry: &Registry, opening: &[u8]) -> bool {
     let mut stream = TcpStream::connect(registry.port(1, "xds")).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(opening).unwrap();
     let (mut told, mut buffer) = (Vec::new(), [0; 4_096]);
     while let Ok(length @ 1..) = stream.read(&mut buffer) {
@@ -249,7 +249,7 @@ fn large_dns_query_is_not_decoded() {
     let padding = RData::TXT(TXT::try_new(std::iter::repeat_n(vec![0_u8; 250], 6)).unwrap());
     query.add_additional(Record::from_rdata(Name::root(), 0, padding));
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let query = query.to_vec().unwrap();
     socket.send_to(&query, registry.port(1, "dns")).unwrap();
     let mut buffer = [0; 1_500];
@@ -301,7 +301,7 @@ fn random_bytes_close_no_port() {
 /// Connects to a port of a replica. Retries, because the xDS port may open shortly after the
 /// replica is ready.
 fn connect(address: &str) -> TcpStream {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match TcpStream::connect(address) {
             Ok(stream) => return stream,
@@ -331,7 +331,7 @@ fn idle_connection_is_closed_on_every_port() {
         }
     }
     for (port, sent, mut stream) in hanging {
-        stream.set_read_timeout(Some(PATIENCE / 2)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT / 2)).unwrap();
         let ended = stream.read_to_end(&mut Vec::new());
         let is_closed = match &ended {
             Ok(_) => true,

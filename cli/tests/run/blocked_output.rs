@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::time::timeout;
 use trimtab_proto::v1::InstanceStatus;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 
 use crate::fixture::{Fixture, SERVICE};
 use crate::supervisor::trimtab;
@@ -42,7 +42,7 @@ async fn run_checks_and_stops_its_program_while_stderr_blocks() {
     terminate(&child);
     program.until("signal TERM").await;
     program.tell("exit 7").await;
-    let status = timeout(PATIENCE, child.wait()).await.unwrap().unwrap();
+    let status = timeout(WAIT_TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(7));
     fixture.until_gone().await;
 }
@@ -69,7 +69,7 @@ async fn register_deregisters_on_sigterm_while_stdout_blocks() {
     let term = 1 << (Signal::TERM.as_raw() - 1);
     eventually("a handler of SIGTERM", caught, |mask| mask & term != 0).await;
     terminate(&child);
-    let status = timeout(PATIENCE, child.wait()).await.unwrap().unwrap();
+    let status = timeout(WAIT_TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(0));
     fixture.until_gone().await;
 }

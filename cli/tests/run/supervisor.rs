@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::timeout;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::process::command;
 
 /// A process of `trimtab run`. It is killed when this is dropped.
@@ -44,7 +44,7 @@ impl Supervisor {
     /// Waits for the event `name`, and returns its message.
     pub(crate) async fn event(&mut self, name: &str) -> String {
         loop {
-            let line = timeout(PATIENCE, self.lines.next_line()).await;
+            let line = timeout(WAIT_TIMEOUT, self.lines.next_line()).await;
             let line = line.unwrap_or_else(|_| panic!("no event {name} after {:?}", self.events));
             let line = line.unwrap();
             let line = line.unwrap_or_else(|| panic!("ended without {name}: {:?}", self.events));
@@ -84,7 +84,7 @@ impl Supervisor {
 
     /// Waits until the process ends, and returns its exit code.
     pub(crate) async fn ended(&mut self) -> i32 {
-        let wait = timeout(PATIENCE, async {
+        let wait = timeout(WAIT_TIMEOUT, async {
             while let Ok(Some(line)) = self.lines.next_line().await {
                 self.take(&line);
             }

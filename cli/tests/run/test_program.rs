@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use trimtab_tests::address::unused_address;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tls::Credentials;
 use trimtab_tls::accept::{AcceptOptions, accept};
 use trimtab_tls::credentials::GRACE_MAX;
@@ -66,7 +66,7 @@ impl Control {
 
     /// Waits until the next test program connects.
     pub(crate) async fn program(&self) -> TestProgram {
-        let accepted = timeout(PATIENCE, self.listener.accept()).await;
+        let accepted = timeout(WAIT_TIMEOUT, self.listener.accept()).await;
         let (stream, _) = accepted.expect("the test program connects").unwrap();
         let (reader, writer) = stream.into_split();
         let mut program = TestProgram {
@@ -83,14 +83,14 @@ impl Control {
 impl TestProgram {
     /// Waits for the next line from the program.
     pub(crate) async fn line(&mut self) -> String {
-        let line = timeout(PATIENCE, self.lines.next_line()).await;
+        let line = timeout(WAIT_TIMEOUT, self.lines.next_line()).await;
         line.expect("a line").unwrap().expect("a connection")
     }
 
     /// Waits until the program sends the line `wanted`. Skips other lines.
     pub(crate) async fn until(&mut self, wanted: &str) {
         let said = async { while self.line().await != wanted {} };
-        let said = timeout(PATIENCE, said).await;
+        let said = timeout(WAIT_TIMEOUT, said).await;
         said.unwrap_or_else(|_| panic!("no line {wanted:?} from the test program"));
     }
 
@@ -121,7 +121,9 @@ impl TestProgram {
     /// Waits until the program has ended.
     pub(crate) async fn died(mut self) {
         let end = async { while let Ok(Some(_)) = self.lines.next_line().await {} };
-        timeout(PATIENCE, end).await.expect("the test program ends");
+        timeout(WAIT_TIMEOUT, end)
+            .await
+            .expect("the test program ends");
     }
 }
 

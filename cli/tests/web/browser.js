@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { requirePackage } from './packages.js';
-import { PATIENCE_MS } from './processes.js';
+import { WAIT_TIMEOUT_MS } from './processes.js';
 
 export const WIDE = { width: 1280, height: 900 };
 export const NARROW = { width: 390, height: 844 };
@@ -17,7 +17,7 @@ export function launchBrowser() {
 /** Opens a page in a profile of its own. The test fails if the page throws an exception. */
 export async function openPage(test, browser, url, options = {}) {
   const context = await browser.newContext({ viewport: WIDE, ...options });
-  context.setDefaultTimeout(PATIENCE_MS);
+  context.setDefaultTimeout(WAIT_TIMEOUT_MS);
   const exceptions = [];
   context.on('weberror', (event) => exceptions.push(event.error().stack));
   test.after(async () => {

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
 import { launchBrowser, live, openPage } from './browser.js';
-import { PATIENCE_MS, Registry, until } from './processes.js';
+import { WAIT_TIMEOUT_MS, Registry, until } from './processes.js';
 import { Window } from './tabs.js';
 
 let browser;
@@ -61,7 +61,7 @@ test('the page says that its data is old, and recovers', async (t) => {
 
   await t.test('within 5 s when the replica dies, and after the proxy has refused streams', async () => {
     // The test moves the clock of the page, so the speed of the machine does not matter.
-    await page.clock.pauseAt((await page.evaluate(() => Date.now())) + PATIENCE_MS);
+    await page.clock.pauseAt((await page.evaluate(() => Date.now())) + WAIT_TIMEOUT_MS);
     await until('current data', async () => {
       await page.clock.runFor(200);
       return (await page.getByRole('alert').textContent()) === '';

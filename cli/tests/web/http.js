@@ -7,7 +7,7 @@ import https from 'node:https';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 import { text } from 'node:stream/consumers';
-import { PATIENCE_MS } from './processes.js';
+import { WAIT_TIMEOUT_MS } from './processes.js';
 
 /** The TLS options of a client of `registry`. `directory` has its certificate. Without one, it is anonymous. */
 export function tlsOptions(registry, directory, { keepAlive = false } = {}) {
@@ -23,7 +23,7 @@ export async function open(url, { json, headers, ...options } = {}) {
     method: json ? 'POST' : 'GET',
     headers: { ...(json && { 'content-type': 'application/json' }), ...headers },
     agent: false,
-    signal: AbortSignal.timeout(PATIENCE_MS),
+    signal: AbortSignal.timeout(WAIT_TIMEOUT_MS),
     ...options,
   });
   const [response] = await once(sent.end(json && JSON.stringify(json)), 'response');

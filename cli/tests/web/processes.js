@@ -15,7 +15,7 @@ export const BINARY = process.env.TRIMTAB_BINARY ?? 'trimtab';
 /** The program that starts the replicas. Its source is tests/src/bin/test-registry.rs. */
 const HARNESS = join(dirname(BINARY), 'test-registry');
 /** The bound of each wait. It is far above what a busy machine needs. */
-export const PATIENCE_MS = 60_000;
+export const WAIT_TIMEOUT_MS = 60_000;
 const OUTPUT_KEPT = 20_000;
 const ENVIRONMENT = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith('TRIMTAB_')));
 
@@ -25,7 +25,7 @@ for (const signal of ['SIGINT', 'SIGTERM']) process.on(signal, () => process.exi
 
 /** Returns the first result of `check` that is not falsy. An exception counts as "not yet". */
 export async function until(what, check) {
-  const deadline = Date.now() + PATIENCE_MS;
+  const deadline = Date.now() + WAIT_TIMEOUT_MS;
   for (let cause; ; await sleep(50)) {
     try {
       const result = await check();
@@ -164,7 +164,7 @@ export class Registry {
 
   /** Runs a command of `trimtab`, and returns its JSON. It throws if the command fails. */
   async cli(...args) {
-    const timeout = args.includes('--timeout') ? [] : ['--timeout', `${PATIENCE_MS}ms`];
+    const timeout = args.includes('--timeout') ? [] : ['--timeout', `${WAIT_TIMEOUT_MS}ms`];
     return JSON.parse(await this.#run([...args, ...this.#connection(args), ...timeout, '--output', 'json']));
   }
 

@@ -214,7 +214,7 @@ impl AdminClient {
             self.cluster.clone(),
             // An attempt at a replica that hangs takes half of the deadline, so the deadline must
             // be short.
-            self.patience().min(DEFAULT_DEADLINE),
+            self.time_limit().min(DEFAULT_DEADLINE),
             services.to_vec(),
             revision,
         )
@@ -342,7 +342,7 @@ impl AdminClient {
     pub fn watch(&self, service: &str, name: &str) -> ServiceWatch {
         ServiceWatch::new(
             self.cluster.clone(),
-            self.patience(),
+            self.time_limit(),
             service.to_ascii_lowercase(),
             name.to_owned(),
         )
@@ -410,7 +410,7 @@ impl AdminClient {
     }
 
     /// How long a stream tries to find a replica each time it is opened.
-    fn patience(&self) -> Duration {
+    fn time_limit(&self) -> Duration {
         self.deadline.unwrap_or(DEFAULT_DEADLINE)
     }
 }

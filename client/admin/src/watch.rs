@@ -23,7 +23,7 @@ use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 const REQUESTS_QUEUED_MAX: usize = 4;
 
 /// How long to use a replica without a leader before the other replicas are tried again.
-const STALE_PATIENCE: Duration = Duration::from_secs(5);
+const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A change of the watched service.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -152,12 +152,12 @@ impl ServiceWatch {
         &self,
         stream: &mut OpenStream,
     ) -> Result<Result<wire::WatchResponse, DisconnectReason>, Error> {
-        let patience = if self.is_stale {
-            STALE_PATIENCE
+        let time_limit = if self.is_stale {
+            STALE_TIMEOUT
         } else {
             Duration::MAX
         };
-        let answer = match timeout(patience, stream.answers.message()).await {
+        let answer = match timeout(time_limit, stream.answers.message()).await {
             Ok(Ok(Some(answer))) => answer,
             Ok(Ok(None)) => return Ok(Err(DisconnectReason::GoingAway(None))),
             Ok(Err(status)) => {

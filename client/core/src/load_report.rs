@@ -9,7 +9,7 @@ pub use self::group_load::OpenCall;
 use self::group_load::{Counts, Errors};
 pub(crate) use self::group_load::{GroupLoad, GroupReport};
 use crate::load_report::samples::Sampling;
-use crate::load_report::waits::Usual;
+use crate::load_report::waits::Baseline;
 use crate::metrics::GroupMetrics;
 
 mod group_load;
@@ -134,11 +134,11 @@ impl Loads {
     pub(crate) fn report(&self, now: Instant, all: bool) -> Vec<GroupReport> {
         let mut groups = self.groups();
         groups.retain(|_, load| Arc::strong_count(load) > 1 || load.has_changed());
-        let usual = groups.values().filter_map(|load| load.usual());
-        let usual = Usual::of_service(&usual.collect::<Vec<_>>());
+        let baseline = groups.values().filter_map(|load| load.baseline());
+        let baseline = Baseline::of_service(&baseline.collect::<Vec<_>>());
         let mut reports = Vec::new();
         for ((group, by_rule), load) in groups.iter() {
-            load.count_hanging(usual, now);
+            load.count_hanging(baseline, now);
             if all || load.has_changed() {
                 let mut report = load.report(group, *by_rule, now);
                 // After `report`, so that a later change causes another report.

@@ -25,7 +25,7 @@ use crate::error::Error;
 use crate::registry::subscriptions::SharedSubscriptions;
 
 /// The cached view is used when the registry has not answered after this time.
-const REGISTRY_PATIENCE: Duration = Duration::from_millis(500);
+const REGISTRY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The minimum time between two writes of one service.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
@@ -63,7 +63,7 @@ pub(crate) async fn run(
 ) {
     let work = async {
         let answered = view_state.wait_for(|state| !matches!(state, ViewState::Unknown));
-        if timeout(REGISTRY_PATIENCE, answered).await.is_err() {
+        if timeout(REGISTRY_TIMEOUT, answered).await.is_err() {
             use_cached_view(&cache, &subscriptions, &service).await;
         }
         let mut last_error = None;

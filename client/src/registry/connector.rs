@@ -16,7 +16,7 @@ use trimtab_tls::{Credentials, Expected, RoleMapping};
 use crate::connect_timeout::ConnectTimeout;
 
 /// After this time without an answer from DNS, the addresses of the last lookup are used.
-const LOOKUP_PATIENCE: Duration = Duration::from_millis(300);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Connects to one endpoint. Its host can be a name with an address for each replica.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl Connector {
         let lookup = lookup_host(self.authority.as_str());
         let found: Vec<SocketAddr> = if before.is_empty() {
             lookup.await?.collect()
-        } else if let Ok(Ok(found)) = timeout(LOOKUP_PATIENCE, lookup).await {
+        } else if let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await {
             found.collect()
         } else {
             before

@@ -42,7 +42,7 @@ const ROUND_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// How long to try while all endpoints refuse connections. It is long enough for a restart, and
 /// short enough to report a wrong address soon.
-const REFUSED_PATIENCE: Duration = Duration::from_millis(1_000);
+const REFUSED_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The longest time limit of an attempt to connect. A replica allows no longer handshake.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
@@ -353,7 +353,7 @@ impl Replicas {
                 }
             }
             let was_away = self.inner.is_away.load(Ordering::Relaxed);
-            let is_late = request.started.elapsed() >= REFUSED_PATIENCE.min(deadline);
+            let is_late = request.started.elapsed() >= REFUSED_TIMEOUT.min(deadline);
             // To wait for the replicas helps, to wait for trust does not.
             let waits = self.on_retry.is_some() && !request.is_unauthenticated;
             let gives_up = all_refused && !waits && (was_away || is_late);

@@ -26,7 +26,7 @@ use crate::state::Shared;
 use trimtab_client::Error;
 
 /// The time limit of all waits. It is long, because a test machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause between attempts to bind the port again.
 const BIND_PAUSE: Duration = Duration::from_millis(5);
@@ -146,11 +146,11 @@ impl FakeRegistry {
                 }
             }
         };
-        timeout(PATIENCE, fulfilled)
+        timeout(WAIT_TIMEOUT, fulfilled)
             .await
             .map_err(|_| Error::Deadline {
                 waiting_for: format!("{what}, with the clients {:?},", self.clients()),
-                after: PATIENCE,
+                after: WAIT_TIMEOUT,
             })
     }
 
@@ -204,7 +204,7 @@ impl FakeRegistry {
         let listener = loop {
             match TcpListener::bind(self.address).await {
                 Ok(listener) => break listener,
-                Err(error) if begun.elapsed() > PATIENCE => return Err(error),
+                Err(error) if begun.elapsed() > WAIT_TIMEOUT => return Err(error),
                 Err(_) => sleep(BIND_PAUSE).await,
             }
         };

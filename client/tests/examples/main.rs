@@ -21,7 +21,7 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::Client;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::process::{Process, Signal, command};
 
 /// A running example. It is killed when this is dropped.
@@ -138,7 +138,7 @@ async fn an_http_caller_finds_instances_that_speak_no_grpc() {
     let other = serve_http("good day").await;
     let next = client.register("hello", "v1", &other);
     let next = next.start().await.expect("registered");
-    registration.drain(PATIENCE).await.expect("drained");
+    registration.drain(WAIT_TIMEOUT).await.expect("drained");
     caller.says(&["good day from v1 at", &other]);
     drop(next);
 }

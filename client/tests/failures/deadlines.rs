@@ -8,7 +8,7 @@ use trimtab_client::{Client, Deadline, PickInfo, RetryPolicy};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::traffic::{Catalog, get};
 
 use crate::instance::{Fault, Instance};
@@ -85,7 +85,7 @@ async fn hedge_goes_to_an_instance_that_connects_later() {
         instances[1].heal();
     };
     let both = async { tokio::join!(get(&catalog, 1), heals) };
-    let (answered_by, ()) = timeout(PATIENCE, both).await.expect("a response");
+    let (answered_by, ()) = timeout(WAIT_TIMEOUT, both).await.expect("a response");
     assert_eq!(answered_by.unwrap().instance_id, "v1-1");
 }
 
@@ -99,7 +99,7 @@ async fn call_without_deadline_to_frozen_instance_ends() {
     let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
     get(&catalog, 1).await.unwrap();
     instances[0].fail(Fault::Frozen);
-    let ended = timeout(PATIENCE, get(&catalog, 1)).await;
+    let ended = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
     let status = ended.expect("the call ends").unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
 }
@@ -114,7 +114,7 @@ async fn first_response_of_hedged_attempts_counts() {
     }
     let service = client.service("catalog").idempotent(true);
     let service = service
-        .timeout(PATIENCE)
+        .timeout(WAIT_TIMEOUT)
         .hedge_after(Duration::from_millis(50));
     let mut catalog = CatalogClient::new(service.await.unwrap());
     let call = async move { catalog.get_item(GetItemRequest { item_id: 1 }).await };
@@ -128,7 +128,7 @@ async fn first_response_of_hedged_attempts_counts() {
         &instances[1]
     };
     first.heal();
-    let answer = timeout(PATIENCE, call).await.expect("a response");
+    let answer = timeout(WAIT_TIMEOUT, call).await.expect("a response");
     let answer = answer.unwrap().unwrap();
     assert!(answer.extensions().get::<PickInfo>().is_some());
     assert_eq!(answer.into_inner().instance_id, first.id);

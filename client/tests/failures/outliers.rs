@@ -10,7 +10,7 @@ use trimtab_client::{Client, Deadline};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::traffic::{Catalog, Traffic, get};
 
 use crate::instance::{Fault, Instance};
@@ -62,7 +62,7 @@ async fn until_left_out(catalog: &Catalog, instance: &Instance) -> u64 {
         if after == before && after >= at_first + 5 {
             return failed;
         }
-        let patient = begun.elapsed() < PATIENCE;
+        let patient = begun.elapsed() < WAIT_TIMEOUT;
         assert!(patient, "{after} calls to it, {failed} calls failed");
     }
 }
@@ -112,7 +112,7 @@ async fn is_left_out_when_it_hangs(call: impl AsyncFn(Catalog)) {
             call(catalog.clone()).await;
         }
     };
-    timeout(PATIENCE, calls).await.expect("five failures");
+    timeout(WAIT_TIMEOUT, calls).await.expect("five failures");
     // Outlier detection ejects the instance shortly after its last failure.
     eventually(
         "the ejection of the instance",
@@ -127,7 +127,7 @@ const LIMIT: Duration = Duration::from_millis(200);
 
 /// The time after which callers drop a call. A dropped call counts as a failure after 8 times the
 /// usual latency. This is longer, also on a busy machine.
-const PATIENCE_OF_CALLERS: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_instance_is_ejected_when_calls_reach_their_deadline() {
@@ -153,7 +153,7 @@ async fn hanging_instance_is_ejected_when_its_server_enforces_the_deadline() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_instance_is_ejected_when_callers_drop_their_calls() {
     is_left_out_when_it_hangs(async |catalog| {
-        let _ = timeout(PATIENCE_OF_CALLERS, get(&catalog, 1)).await;
+        let _ = timeout(CALL_TIMEOUT, get(&catalog, 1)).await;
     })
     .await;
 }
@@ -181,12 +181,12 @@ async fn recovered_instance_gets_calls_again() {
             let _ = get(&catalog, 1).await;
         }
     };
-    timeout(PATIENCE, ejection).await.expect("an ejection");
+    timeout(WAIT_TIMEOUT, ejection).await.expect("an ejection");
     instances[0].heal();
     let (before, begun) = (instances[0].calls(), Instant::now());
     while instances[0].calls() == before {
         get(&catalog, 1).await.unwrap();
-        assert!(begun.elapsed() < PATIENCE, "the instance gets no calls");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "the instance gets no calls");
     }
 }
 
@@ -245,6 +245,6 @@ async fn group_whose_instances_all_fail_still_gets_calls() {
         .any(|(instance, before)| instance.calls() == *before)
     {
         get(&catalog, 1).await.unwrap();
-        assert!(begun.elapsed() < PATIENCE, "an instance gets no calls");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "an instance gets no calls");
     }
 }

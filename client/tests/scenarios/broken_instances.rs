@@ -21,7 +21,7 @@ use trimtab_client::{Balancer, Client, Deadline};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 use trimtab_tests::address::unused_address;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::traffic::get;
 
 use trimtab_tests::instance::Instance;
@@ -179,7 +179,7 @@ async fn client_of(instances: &[&str]) -> (FakeRegistry, Client) {
 
 async fn post(balancer: &Balancer, path: &str, body: Body) -> Result<Response<Body>, Status> {
     let request = Request::post(path).body(body).unwrap();
-    let called = timeout(PATIENCE, balancer.clone().oneshot(request));
+    let called = timeout(WAIT_TIMEOUT, balancer.clone().oneshot(request));
     called.await.expect("the call ends")
 }
 
@@ -233,7 +233,7 @@ async fn call_to_instance_that_breaks_the_protocol_ends_with_an_error() {
             .service("catalog")
             .timeout(Duration::from_millis(300));
         let catalog = CatalogClient::new(service.await.unwrap());
-        let ended = timeout(PATIENCE, get(&catalog, 1)).await;
+        let ended = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
         let status = ended.expect("the call ends").expect_err(name);
         assert_ne!(status.code(), Code::Ok, "{name}: {status}");
     }
@@ -251,7 +251,7 @@ async fn idempotent_call_to_instance_that_breaks_the_protocol_is_answered_by_ano
         let service = service.hedge_after(Duration::from_millis(100));
         let catalog = CatalogClient::new(service.await.unwrap());
         while broken.requests() == 0 {
-            let answer = timeout(PATIENCE, get(&catalog, 1)).await;
+            let answer = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
             let answer = answer.expect("the call ends");
             assert_eq!(answer.expect(name).instance_id, "other");
         }
@@ -420,7 +420,7 @@ async fn response_ends_at_the_deadline_though_more_of_it_is_there() {
     request.extensions_mut().insert(deadline);
     let mut body = balancer.oneshot(request).await.unwrap().into_body();
     let status = loop {
-        match timeout(PATIENCE, body.frame()).await.unwrap().unwrap() {
+        match timeout(WAIT_TIMEOUT, body.frame()).await.unwrap().unwrap() {
             Ok(_) => sleep(Duration::from_millis(5)).await,
             Err(status) => break status,
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::time::timeout;
 use trimtab_client::{Balancer, Client, Error, ViewSource};
-use trimtab_tests::eventually::{PATIENCE, until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
 use trimtab_tests::instance::Instance;
 
 use crate::registry::Registry;
@@ -63,8 +63,8 @@ async fn calls_succeed_from_the_disk_until_the_registry_is_back() {
     let client = caching(dir.path(), &registry);
     // The client uses the cached view long before its startup timeout.
     let service = client.service("catalog").idempotent(true);
-    let starting = service.startup_timeout(10 * PATIENCE).into_future();
-    let balancer = timeout(PATIENCE, starting).await.unwrap().unwrap();
+    let starting = service.startup_timeout(10 * WAIT_TIMEOUT).into_future();
+    let balancer = timeout(WAIT_TIMEOUT, starting).await.unwrap().unwrap();
     assert!(is(&balancer, 10, ViewSource::Disk), "{balancer:?}");
     for _ in 0..100 {
         call(&balancer).await;

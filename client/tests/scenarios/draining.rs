@@ -9,7 +9,7 @@ use trimtab_client::Client;
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_testing::{FakeRegistry, InstanceStatus};
-use trimtab_tests::eventually::{PATIENCE, until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
 use trimtab_tests::instance::{Behaviour, Instance};
 
 use crate::watching::call;
@@ -98,8 +98,8 @@ async fn drain_names_a_hanging_caller_and_ends_at_its_timeout() {
     });
     confirmed.await.unwrap();
     is_to_hang.store(true, Ordering::SeqCst);
-    hangs.recv_timeout(PATIENCE).unwrap();
-    let draining = timeout(PATIENCE, registration.drain(Duration::from_millis(300)));
+    hangs.recv_timeout(WAIT_TIMEOUT).unwrap();
+    let draining = timeout(WAIT_TIMEOUT, registration.drain(Duration::from_millis(300)));
     let drained = draining.await.expect("the drain ends").unwrap();
     assert!(!drained.complete);
     assert_eq!(drained.laggards, ["hangs"]);
@@ -121,7 +121,7 @@ async fn drain_without_a_registry_fails_at_its_timeout() {
         InstanceStatus::Ready
     );
     registry.stop().await;
-    let draining = timeout(PATIENCE, registration.drain(Duration::from_secs(1)));
+    let draining = timeout(WAIT_TIMEOUT, registration.drain(Duration::from_secs(1)));
     let error = draining.await.expect("the drain ends").unwrap_err();
     assert!(error.is_transient(), "{error}");
 }

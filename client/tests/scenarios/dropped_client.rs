@@ -7,7 +7,7 @@ use tokio::runtime::{Handle, Runtime};
 use trimtab_client::Client;
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 use trimtab_tests::address::unused_address;
-use trimtab_tests::eventually::{PATIENCE, until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
 use trimtab_tests::instance::Instance;
 
 use crate::watching::call;
@@ -93,7 +93,7 @@ async fn dropped_client_closes_its_connections() {
     drop((client, balancer));
     let mut bytes = Vec::new();
     let ended = connection.read_to_end(&mut bytes);
-    let ended = tokio::time::timeout(PATIENCE, ended).await;
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, ended).await;
     assert!(ended.is_ok(), "the connection is still open");
     let gone = registry.until("no watch", |clients| clients.callers.is_empty());
     gone.await.unwrap();

@@ -20,7 +20,7 @@ use trimtab_client::Client;
 use trimtab_client::layer::ResolveLayer;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::instance::Instance;
 
 /// A registry with one instance of `catalog`. The instance sends response headers at once, and the
@@ -129,7 +129,7 @@ async fn pool_learns_that_its_endpoint_is_withdrawn_before_the_change_is_confirm
         cluster.shift("catalog", &[("v2", 10_000)]).await;
         assert!(old.is_withdrawn());
     };
-    let (woken, ()) = tokio::join!(timeout(PATIENCE, old.withdrawn()), switch);
+    let (woken, ()) = tokio::join!(timeout(WAIT_TIMEOUT, old.withdrawn()), switch);
     woken.unwrap();
     until_in_flight(&cluster, 1).await;
     drop(old);

@@ -227,8 +227,8 @@ async fn slow_deregistration_does_not_end_the_next_registration() {
     let next = instance(&server);
     let first = next.clone().start().await.unwrap();
     liar.renews(1).await;
-    let patience = liar.deregisters.available_permits();
-    liar.deregisters.forget_permits(patience);
+    let time_limit = liar.deregisters.available_permits();
+    liar.deregisters.forget_permits(time_limit);
     let leaving = tokio::spawn(first.deregister());
     // The client accepts the same instance id again before the registry has responded to the
     // deregistration.
@@ -257,8 +257,8 @@ where
     let (liar, server) = Liar::start();
     let registration = start(&server).await;
     liar.renews(1).await;
-    let patience = liar.registers.available_permits();
-    liar.registers.forget_permits(patience);
+    let time_limit = liar.registers.available_permits();
+    liar.registers.forget_permits(time_limit);
     liar.held.lock().unwrap().clear();
     until("the second registration", || liar.registrations() == 2).await;
     let leaving = tokio::spawn(leave(registration));

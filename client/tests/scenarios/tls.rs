@@ -19,7 +19,7 @@ use trimtab_proto::v1 as wire;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::{PATIENCE, eventually, until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually, until};
 use trimtab_tests::instance::Instance;
 use trimtab_tests::server::Server;
 use trimtab_tests::traffic::{Traffic, get};
@@ -293,7 +293,7 @@ async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
     )
     .await;
     // The caller sends nothing.
-    let ended = timeout(PATIENCE, open.read_to_end(&mut Vec::new())).await;
+    let ended = timeout(WAIT_TIMEOUT, open.read_to_end(&mut Vec::new())).await;
     assert!(ended.is_ok(), "the connection stays open");
 }
 

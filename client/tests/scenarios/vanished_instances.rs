@@ -6,7 +6,7 @@ use trimtab_client::{Balancer, Client};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1 as wire;
-use trimtab_tests::eventually::{PATIENCE, until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
 use trimtab_tests::instance::{Instance, calls};
 use wire::GroupState::{Active, Standby};
 use wire::InstanceStatus::Draining;
@@ -69,7 +69,7 @@ async fn all_called(balancer: &Balancer, instances: &[Instance]) {
     let begun = Time::now();
     while !instances.iter().all(|instance| instance.calls() > 0) {
         call(balancer).await;
-        assert!(begun.elapsed() < PATIENCE, "an instance got no calls");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "an instance got no calls");
     }
 }
 
@@ -82,7 +82,10 @@ async fn eventually_none(balancer: &Balancer) {
         if answer.is_err_and(|status| status.message().contains("no instance of catalog")) {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "an instance still gets calls");
+        assert!(
+            begun.elapsed() < WAIT_TIMEOUT,
+            "an instance still gets calls"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -11,7 +11,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::json;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::certificates::Certificates;
-use trimtab_tests::eventually::{PATIENCE, wait_at_most};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most};
 use trimtab_tests::process::{Process, command};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -94,7 +94,7 @@ impl ControlPlane {
             let output = plane.tool("kubectl", "get --raw /readyz").output();
             output.expect("kubectl runs").status.success().then_some(())
         };
-        let ready = wait_at_most(PATIENCE * 2, is_ready);
+        let ready = wait_at_most(WAIT_TIMEOUT * 2, is_ready);
         assert!(ready.is_some(), "no apiserver; logs: {directory:?}");
         plane
     }

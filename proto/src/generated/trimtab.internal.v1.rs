@@ -22,7 +22,7 @@ pub struct RolloutCheckpoint {
     #[prost(uint32, tag = "11")]
     pub suspected_intervals: u32,
     #[prost(uint32, tag = "12")]
-    pub calm_intervals: u32,
+    pub healthy_intervals: u32,
     #[prost(uint32, tag = "13")]
     pub steps_back: u32,
     #[prost(string, tag = "14")]

@@ -3070,9 +3070,9 @@ pub struct DescribeResponse {
     #[prost(message, repeated, tag = "13")]
     pub mass_expiries: ::prost::alloc::vec::Vec<MassExpiry>,
     #[prost(message, repeated, tag = "14")]
-    pub stock_callers: ::prost::alloc::vec::Vec<StockCaller>,
+    pub third_party_callers: ::prost::alloc::vec::Vec<ThirdPartyCaller>,
     #[prost(uint32, tag = "15")]
-    pub stock_callers_total: u32,
+    pub third_party_callers_total: u32,
     #[prost(uint64, tag = "16")]
     pub no_instance_calls: u64,
     #[prost(message, optional, tag = "17")]
@@ -3191,7 +3191,7 @@ pub struct DrainedInstance {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StockCaller {
+pub struct ThirdPartyCaller {
     #[prost(string, tag = "1")]
     pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]

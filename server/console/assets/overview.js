@@ -111,7 +111,7 @@ function noServices({ total, matching }) {
  * @param {DescribeResponse} service
  * @returns {[string, Child][]}
  */
-function figures({ totals, window_ms, callers }) {
+function numbers({ totals, window_ms, callers }) {
   const { ready = 0, instances = 0, calls = 0, errors = 0 } = totals ?? {};
   return [
     ['Ready', `${count(ready)}/${count(instances)}`],
@@ -138,7 +138,7 @@ function problem(service) {
     h('header', {},
       h('div.titled', {}, h('h2', {}, serviceLink(name)), healthBadge(service)),
       h('div.problem-shares', {}, weightBar(name, service.route), h('p.detail', {}, 'Observed: ', observed(service))),
-      facts('figures', figures(service))),
+      facts('numbers', numbers(service))),
     alarmList(service.alarms));
 }
 
@@ -151,7 +151,7 @@ function serviceTable(services, changed) {
       healthBadge(service),
       weightBar(service.service, service.route),
       h('span.muted', {}, observed(service)),
-      ...figures(service).map(([, value]) => value),
+      ...numbers(service).map(([, value]) => value),
     ],
   }));
   return table('Services', COLUMNS, rows, { headings: SORTED, changed });

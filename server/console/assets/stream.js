@@ -55,8 +55,8 @@ export class Stream {
     const now = performance.now();
     const isAnswered = this.error?.code === 'not_found' || this.age < (this.error ? GRACE_MS : STATUS_MS);
     if (isAnswered && now - this.#heardAt < SILENCE_MS) return this.value?.possibly_stale ? 'old' : 'live';
-    const patience = this.value ? GRACE_MS : STATUS_MS;
-    return !this.error && now - this.#startedAt < patience ? 'connecting' : 'old';
+    const timeLimit = this.value ? GRACE_MS : STATUS_MS;
+    return !this.error && now - this.#startedAt < timeLimit ? 'connecting' : 'old';
   }
 
   async #start() {

@@ -27,7 +27,7 @@ pub struct Diagnosis<'a> {
     /// The outliers of all groups.
     pub outliers: Vec<Outlier<'a>>,
     /// For each group with an outlier: the faults that still count against the release.
-    unexcused: BTreeMap<&'a GroupName, u64>,
+    not_of_outliers: BTreeMap<&'a GroupName, u64>,
 }
 
 /// An instance with far more faults than the others of its group.
@@ -46,7 +46,7 @@ pub struct Outlier<'a> {
 impl<'a> Diagnosis<'a> {
     /// Finds the outliers.
     pub fn of(view: &'a ServiceView, load: &'a ServiceLoad, fault: Fault) -> Diagnosis<'a> {
-        let (mut outliers, mut unexcused) = (Vec::new(), BTreeMap::new());
+        let (mut outliers, mut not_of_outliers) = (Vec::new(), BTreeMap::new());
         for (group, reported) in &load.instances {
             let of_group = load.groups.get(&Some(group.clone()));
             let of_group = of_group.map(|load| fault.rate(load)).unwrap_or_default();
@@ -70,7 +70,7 @@ impl<'a> Diagnosis<'a> {
             let instances: Vec<&Instance> = instances.map(|instance| &**instance).collect();
             for (id, rate, next) in find(&rates, of_group.calls, &instances) {
                 let expected = (next.part() * rate.calls as f64) as u64;
-                let left = unexcused.entry(group).or_insert(faults_of_group);
+                let left = not_of_outliers.entry(group).or_insert(faults_of_group);
                 *left = left.saturating_sub(rate.faults.saturating_sub(expected));
                 outliers.push(Outlier {
                     group,
@@ -83,7 +83,7 @@ impl<'a> Diagnosis<'a> {
         Diagnosis {
             fault,
             outliers,
-            unexcused,
+            not_of_outliers,
         }
     }
 
@@ -93,7 +93,7 @@ impl<'a> Diagnosis<'a> {
     /// report about an instance cannot hide the faults that another caller reports.
     pub fn rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.fault.rate(load);
-        let limit = self.unexcused.get(group).copied().unwrap_or(u64::MAX);
+        let limit = self.not_of_outliers.get(group).copied().unwrap_or(u64::MAX);
         Rate {
             faults: rate.faults.min(limit),
             ..rate

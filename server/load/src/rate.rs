@@ -197,10 +197,11 @@ pub fn much_faster<'a, N>(
         .filter(|_| calls >= FEW_TIMED_MIN)?;
     let others = others.filter(|(_, other)| other.latencies.calls() >= TIMED_MIN);
     let faster = others.filter_map(|(name, other)| {
-        let usual = other
+        let baseline = other
             .latencies
             .quantile(if calls >= TIMED_MIN { 0.5 } else { 0.99 })?;
-        let is_faster = 1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * usual.as_secs_f64());
+        let is_faster =
+            1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * baseline.as_secs_f64());
         is_faster.then_some((name, other.latencies.quantile(0.5)?))
     });
     faster.min_by_key(|(_, median)| *median)
@@ -208,12 +209,12 @@ pub fn much_faster<'a, N>(
 
 /// The estimated latency of a release without reported latencies, if it is far above another's.
 pub fn slow_estimate(load: &Load, other: &Load) -> Option<Duration> {
-    let usual = other
+    let baseline = other
         .time_in_flight_per_call()
         .saturating_mul(ESTIMATE_FACTOR);
     let has_calls = load.successes() >= FEW_TIMED_MIN && other.calls >= TIMED_MIN;
     load.latency_estimate()
-        .filter(|estimate| has_calls && *estimate > usual.max(SLOW_ESTIMATE))
+        .filter(|estimate| has_calls && *estimate > baseline.max(SLOW_ESTIMATE))
 }
 
 #[cfg(test)]
@@ -290,8 +291,8 @@ mod tests {
                 ..Load::default()
             }
         };
-        let usual = took(&[(500, 8), (100, 90)]);
-        let is_slow = |load: &Load| much_faster(load, [((), &usual)].into_iter()).is_some();
+        let baseline = took(&[(500, 8), (100, 90)]);
+        let is_slow = |load: &Load| much_faster(load, [((), &baseline)].into_iter()).is_some();
         assert!(is_slow(&took(&[(10, 8), (50, 90)])));
         assert!(!is_slow(&took(&[(30, 8), (30, 90)])), "half of the calls");
         assert!(!is_slow(&took(&[(600, 16)])), "twice as long");

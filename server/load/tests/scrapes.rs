@@ -28,7 +28,7 @@ fn calls(route: &str, code: u16, count: u32) -> String {
 
 /// With `TRIMTAB_BLESS=1`, it writes the file.
 #[test]
-fn figures_of_each_exporter_are_those_in_the_golden_file() {
+fn values_of_each_exporter_are_those_in_the_golden_file() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     let mut files = Vec::from_iter(
         fs::read_dir(folder.join("scrapes"))

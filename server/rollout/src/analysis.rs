@@ -17,7 +17,7 @@ use trimtab_registry::state::Registry;
 
 use self::cold_start::ColdStarts;
 use self::compression::Compression;
-use crate::assessment::{Assessment, Context, Standing};
+use crate::assessment::{Assessment, Classification, Context};
 use crate::clock::Clock;
 use crate::health::{self, Health, HealthSettings};
 use crate::interval::{Interval, groups};
@@ -202,7 +202,7 @@ impl Analysis {
         });
         let mut findings = Findings::default();
         if let Some(gone) = self.find_gone(moment, canary, &instances.canary, &ready) {
-            findings.signals.push((Standing::WorseCount, gone));
+            findings.signals.push((Classification::WorseCount, gone));
         }
         if let Some(step) = moment.step {
             let (plan, before) = (&moment.rollout.plan, self.notable_state());
@@ -347,31 +347,34 @@ impl Analysis {
                 results.push((judged.signal.name, assessment));
             }
         }
-        results
-            .sort_by_key(|(_, assessment)| Reverse(assessment.standing.max(Standing::NotJudged)));
+        results.sort_by_key(|(_, assessment)| {
+            Reverse(assessment.classification.max(Classification::NotJudged))
+        });
         let mut wrong_responses = 0.0;
         for (name, assessment) in results {
-            if assessment.standing == Standing::WorseCount {
+            if assessment.classification == Classification::WorseCount {
                 wrong_responses += assessment.wrong_responses;
             }
-            let (standing, message) = (assessment.standing, assessment.message);
-            let cause = match standing {
-                Standing::ServiceWorse | Standing::ServiceUnsettled => Cause::ServiceWorse,
-                Standing::Suspected => Cause::CanarySuspected,
+            let (classification, message) = (assessment.classification, assessment.message);
+            let cause = match classification {
+                Classification::ServiceWorse | Classification::ServiceUnsettled => {
+                    Cause::ServiceWorse
+                }
+                Classification::Suspected => Cause::CanarySuspected,
                 _ => Cause::Analysis,
             };
             findings
                 .signals
-                .push((standing, Finding::new(cause, &message)));
+                .push((classification, Finding::new(cause, &message)));
             self.verdict.signals.push(SignalResult {
                 name: name.to_owned(),
-                answer: standing.answer().into(),
+                answer: classification.answer().into(),
                 message,
                 metrics: assessment.metrics,
             });
         }
         // A slow answer is better than an error.
-        let fails = findings.find(Standing::WorseCount).is_some();
+        let fails = findings.find(Classification::WorseCount).is_some();
         let problem = self.health.worse_control(context, fails, wrong_responses);
         self.verdict.control_problem = problem.clone().unwrap_or_default();
         findings.worse_control = problem.map(|problem| Finding::new(Cause::ControlWorse, problem));
@@ -410,19 +413,19 @@ impl Judged {
             let message = "the plan ignores it";
             assessment = Assessment {
                 metrics: assessment.metrics,
-                ..Assessment::new(Standing::NotJudged, message)
+                ..Assessment::new(Classification::NotJudged, message)
             };
         } else if let Some(earlier) =
             earlier.filter(|earlier| is_count && earlier.answer() == SignalAnswer::Worse)
         {
             // The rollback was not possible. The proof stays valid, even if the faults have ended.
-            assessment.standing = Standing::WorseCount;
+            assessment.classification = Classification::WorseCount;
             (assessment.message, assessment.metrics) =
                 (earlier.message.clone(), earlier.metrics.clone());
-        } else if assessment.standing == Standing::TooFewCalls
+        } else if assessment.classification == Classification::TooFewCalls
             && context.rollout.plan.if_no_data == IfNoData::Continue
         {
-            assessment.standing = Standing::NotJudged;
+            assessment.classification = Classification::NotJudged;
         }
         assessment
     }

@@ -40,7 +40,7 @@ pub(crate) struct Context<'a> {
 /// What a signal has found, with its reasons.
 #[derive(Debug, Default)]
 pub(crate) struct Assessment {
-    pub(crate) standing: Standing,
+    pub(crate) classification: Classification,
     pub(crate) message: String,
     pub(crate) metrics: Vec<Metric>,
     /// An e-value: the evidence that the canary is worse in a count.
@@ -53,7 +53,7 @@ pub(crate) struct Assessment {
 
 /// The answer of a signal, in the detail that the table of moves needs. A later one is more urgent.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) enum Standing {
+pub(crate) enum Classification {
     #[default]
     Passes,
     NotJudged,
@@ -90,9 +90,9 @@ impl Context<'_> {
 }
 
 impl Assessment {
-    pub(crate) fn new(standing: Standing, message: impl Into<String>) -> Self {
+    pub(crate) fn new(classification: Classification, message: impl Into<String>) -> Self {
         Self {
-            standing,
+            classification,
             message: message.into(),
             ..Self::default()
         }
@@ -109,12 +109,12 @@ impl Assessment {
     }
 }
 
-impl Standing {
+impl Classification {
     pub(crate) fn answer(self) -> SignalAnswer {
         match self {
-            Standing::Passes => SignalAnswer::Passes,
-            Standing::NotJudged => SignalAnswer::NotJudged,
-            _ if self < Standing::ServiceWorse => SignalAnswer::Inconclusive,
+            Classification::Passes => SignalAnswer::Passes,
+            Classification::NotJudged => SignalAnswer::NotJudged,
+            _ if self < Classification::ServiceWorse => SignalAnswer::Inconclusive,
             _ => SignalAnswer::Worse,
         }
     }

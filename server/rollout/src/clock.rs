@@ -27,7 +27,7 @@ pub(crate) struct Clock {
     weight: u32,
     /// That mean at the last interval that counted.
     #[prost(double, tag = "6")]
-    pub(crate) usual_calls: f64,
+    pub(crate) baseline_calls: f64,
     /// How many intervals the last one has counted for.
     #[prost(uint32, tag = "7")]
     pub(crate) added: u32,
@@ -48,12 +48,12 @@ impl Clock {
         let rates = before
             .iter()
             .map(|minute| minute.failures.calls as f64 / minute.seconds);
-        let usual = median(rates);
-        let usual_calls = usual.unwrap_or(0.0) * f64::from(interval_seconds);
+        let baseline = median(rates);
+        let baseline_calls = baseline.unwrap_or(0.0) * f64::from(interval_seconds);
         Self {
-            usual_calls,
-            mean_calls: usual_calls,
-            weight: usual.map_or(0, |_| LONG_WINDOW),
+            baseline_calls,
+            mean_calls: baseline_calls,
+            weight: baseline.map_or(0, |_| LONG_WINDOW),
             ..Self::default()
         }
     }
@@ -76,9 +76,9 @@ impl Clock {
             return 0;
         }
         // A burst also has the calls of the silent intervals before it.
-        let usual = std::mem::replace(&mut self.usual_calls, self.mean_calls);
-        let covered = if usual > 0.0 {
-            (calls as f64 / usual).round() as u32
+        let baseline = std::mem::replace(&mut self.baseline_calls, self.mean_calls);
+        let covered = if baseline > 0.0 {
+            (calls as f64 / baseline).round() as u32
         } else {
             1
         };

@@ -17,7 +17,7 @@ use trimtab_proto::v1::{Metric, MetricUnit};
 use trimtab_registry::rejection;
 
 use self::baseline::{Baseline, CALLS_MIN};
-use crate::assessment::{Assessment, Context, Standing, format_value, metric};
+use crate::assessment::{Assessment, Classification, Context, format_value, metric};
 use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
@@ -159,11 +159,11 @@ impl Health {
                  before the bake",
                 describe_time(&context.rollout.plan, SETTLING)
             );
-            return Assessment::new(Standing::NotJudged, message);
+            return Assessment::new(Classification::NotJudged, message);
         }
         if context.rollout.is_service_overruled {
             let message = "an operator has promoted the rollout, so it steps back no more";
-            return Assessment::new(Standing::NotJudged, message);
+            return Assessment::new(Classification::NotJudged, message);
         }
         let beyond = |all, part| self.describe_excess(context, all, part);
         let lasts =
@@ -175,15 +175,15 @@ impl Health {
             .or_else(|| lasts(SETTLING, MINUTE))
             .or_else(|| beyond(QUARTER, QUARTER).filter(|_| has_fallen_silent));
         let recently = || beyond(QUARTER, QUARTER).or_else(|| beyond(MINUTE, MINUTE));
-        let (standing, message) = match worse {
-            Some(worse) => (Standing::ServiceWorse, worse),
+        let (classification, message) = match worse {
+            Some(worse) => (Classification::ServiceWorse, worse),
             None => recently()
-                .map(|recently| (Standing::ServiceUnsettled, recently))
+                .map(|recently| (Classification::ServiceUnsettled, recently))
                 .unwrap_or_default(),
         };
         Assessment {
             metrics: self.metrics(self.last(MINUTE)),
-            ..Assessment::new(standing, message)
+            ..Assessment::new(classification, message)
         }
     }
 
@@ -247,10 +247,10 @@ impl Health {
                     || clearly_exceeds(all.failures.total, metric.threshold() * all.failures.calls);
                 metric.is_beyond && is_clear && parts.iter().all(|part| part[*index].is_beyond)
             })?;
-        let [now, usual, threshold] = [metric.canary(), metric.control(), metric.threshold()]
+        let [now, of_baseline, threshold] = [metric.canary(), metric.control(), metric.threshold()]
             .map(|value| format_value(metric.unit(), value));
         Some(format!(
-            "with {} at {}%, the {} of all calls to {} was {now}. Its baseline is {usual}, and the \
+            "with {} at {}%, the {} of all calls to {} was {now}. Its baseline is {of_baseline}, and the \
              threshold {threshold}",
             context.canary.group,
             rejection::percent(context.step.share),
@@ -272,9 +272,14 @@ impl Health {
         ];
         let metrics = both
             .into_iter()
-            .filter_map(|(name, unit, (now, usual, threshold))| {
-                let threshold = Some(threshold?.above(usual?));
-                Some(metric(name, unit, Sides::new(now.mean(), usual), threshold))
+            .filter_map(|(name, unit, (now, of_baseline, threshold))| {
+                let threshold = Some(threshold?.above(of_baseline?));
+                Some(metric(
+                    name,
+                    unit,
+                    Sides::new(now.mean(), of_baseline),
+                    threshold,
+                ))
             });
         metrics.collect()
     }

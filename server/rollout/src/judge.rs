@@ -16,7 +16,7 @@ use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
 use crate::analysis::{Analysis, Moment};
-use crate::assessment::Standing;
+use crate::assessment::Classification;
 use crate::checkpoint::{finding_to_wire, stored_checkpoint};
 use crate::metrics::ScrapeTarget;
 use crate::moves::{self, Action, Decided, Situation};
@@ -77,7 +77,7 @@ impl Judge {
         let is_stepped_back = rollout.stepped_back_from.is_some();
         if is_stepped_back != state.is_stepped_back {
             state.steps_back += u32::from(is_stepped_back);
-            (state.is_stepped_back, state.calm_intervals) = (is_stepped_back, 0);
+            (state.is_stepped_back, state.healthy_intervals) = (is_stepped_back, 0);
         }
         let step = Step::of(&rollout.plan, index);
         self.services
@@ -203,8 +203,8 @@ impl Judge {
         let ((action, finding), worse_control) = self.look_up(registry, rollout);
         let waits = matches!(action, Action::Wait(_) | Action::Hold);
         self.state.waits_for = waits.then(|| finding_to_wire(&finding));
-        if let Some(doubt) = self.end_of_analysis(registry, rollout, waits.then_some(&finding)) {
-            return (Move::Finalize, doubt);
+        if let Some(finding) = self.end_of_analysis(registry, rollout, waits.then_some(&finding)) {
+            return (Move::Finalize, finding);
         }
         // The change to a hold tells people why. A rollout that is paused or held already makes no
         // such change when its canary begins to fail.
@@ -272,37 +272,42 @@ impl Judge {
     fn has_worse_canary(&self) -> bool {
         let findings = self.services.iter().flat_map(|service| &service.findings);
         let mut signals = findings.flat_map(|findings| &findings.signals);
-        signals.any(|(standing, _)| *standing >= Standing::WorseMean)
+        signals.any(|(classification, _)| *classification >= Classification::WorseMean)
     }
 
     /// Counts for how long the states have lasted that the table of moves waits for.
     fn count_times(&mut self, rollout: &Rollout) {
         let findings = self.services.iter().flat_map(|service| &service.findings);
-        let standings = Vec::from_iter(
+        let classifications = Vec::from_iter(
             findings
                 .flat_map(|findings| &findings.signals)
-                .map(|(standing, _)| *standing),
+                .map(|(classification, _)| *classification),
         );
-        let has = |wanted: &[Standing]| standings.iter().any(|standing| wanted.contains(standing));
+        let has = |wanted: &[Classification]| {
+            classifications
+                .iter()
+                .any(|classification| wanted.contains(classification))
+        };
         let is_silent = self
             .services
             .iter()
             .any(|service| service.clock().silent > 0);
-        let is_calm = !has(&[
-            Standing::ServiceWorse,
-            Standing::ServiceUnsettled,
-            Standing::Suspected,
+        let is_healthy = !has(&[
+            Classification::ServiceWorse,
+            Classification::ServiceUnsettled,
+            Classification::Suspected,
         ]);
-        let is_worse = has(&[Standing::WorseMean, Standing::LastingWorseMean]);
+        let is_worse = has(&[Classification::WorseMean, Classification::LastingWorseMean]);
         let state = &mut self.state;
         // A query can be worse although no caller reports its calls.
         let needs_calls = rollout.plan.if_no_data == IfNoData::Hold;
         state.worse_intervals += u32::from(is_worse && !(is_silent && needs_calls));
-        state.worse_intervals *= u32::from(is_worse || has(&[Standing::Inconclusive]));
+        state.worse_intervals *= u32::from(is_worse || has(&[Classification::Inconclusive]));
         state.suspected_intervals =
-            (state.suspected_intervals + 1) * u32::from(has(&[Standing::Suspected]));
-        state.calm_intervals = (state.calm_intervals + u32::from(!is_silent)) * u32::from(is_calm);
-        if state.calm_intervals >= WAIT_MAX && !state.is_stepped_back {
+            (state.suspected_intervals + 1) * u32::from(has(&[Classification::Suspected]));
+        state.healthy_intervals =
+            (state.healthy_intervals + u32::from(!is_silent)) * u32::from(is_healthy);
+        if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back {
             state.steps_back = 0;
         }
     }

@@ -12,7 +12,7 @@
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::rollout::{Cause, Finding, IfHeld, Rollout, State};
 
-use crate::assessment::Standing;
+use crate::assessment::Classification;
 use crate::sides::Side;
 use crate::step::{Phase, SETTLING, Step, TREND, WAIT_MAX, describe_time, wait_limit};
 
@@ -22,7 +22,7 @@ const STEPS_BACK_MAX: u32 = 3;
 /// What the analysis has found about one service.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    pub(crate) signals: Vec<(Standing, Finding)>,
+    pub(crate) signals: Vec<(Classification, Finding)>,
     pub(crate) worse_control: Option<Finding>,
     /// The release that is beyond the thresholds of the baseline while the other one is not.
     pub(crate) only_side_beyond: Option<Side>,
@@ -115,7 +115,7 @@ fn table(situation: &Situation<'_>) -> Decided {
     if let Some(worse) = situation
         .services
         .iter()
-        .find_map(|service| service.find(Standing::WorseCount))
+        .find_map(|service| service.find(Classification::WorseCount))
     {
         let is_done = phase == Some(Phase::Shipped);
         return (
@@ -130,12 +130,12 @@ fn table(situation: &Situation<'_>) -> Decided {
 
     // 3. The canary is worse in a mean. It may warm up for some minutes.
     if let Some(worse) = situation
-        .find(Standing::LastingWorseMean)
-        .or_else(|| situation.find(Standing::WorseMean))
+        .find(Classification::LastingWorseMean)
+        .or_else(|| situation.find(Classification::WorseMean))
         && !is_above_repeated_bake
     {
-        let lasts =
-            situation.find(Standing::LastingWorseMean).is_some() && past.worse_intervals > TREND;
+        let lasts = situation.find(Classification::LastingWorseMean).is_some()
+            && past.worse_intervals > TREND;
         if lasts || past.worse_intervals > WAIT_MAX {
             return (Action::RollBack, worse);
         }
@@ -147,7 +147,7 @@ fn table(situation: &Situation<'_>) -> Decided {
 
     // 4. The whole service is worse than its baseline. A step back tests whether the canary is the
     // cause. Above the bake, a shipped release goes lower only if its control does well there.
-    let service = situation.find(Standing::ServiceWorse);
+    let service = situation.find(Classification::ServiceWorse);
     if let Some(worse) = service.clone() {
         let mut services = situation.services.iter();
         let is_canary_alone =
@@ -176,7 +176,7 @@ fn table(situation: &Situation<'_>) -> Decided {
     }
 
     // 5. A suspicion cannot be settled. The rollout is held at its first step.
-    if let Some(suspicion) = situation.find(Standing::Suspected) {
+    if let Some(suspicion) = situation.find(Classification::Suspected) {
         let may_step_back = rollout.step_back_target().is_some()
             && !rollout.has_shipped
             && !rollout.is_suspicion_overruled;
@@ -189,21 +189,21 @@ fn table(situation: &Situation<'_>) -> Decided {
 
     // 6. A signal is inconclusive, or calls are too few.
     let unclear = [
-        Standing::LastingWorseMean,
-        Standing::WorseMean,
-        Standing::Inconclusive,
+        Classification::LastingWorseMean,
+        Classification::WorseMean,
+        Classification::Inconclusive,
     ];
     if let Some(unclear) = unclear
         .into_iter()
-        .find_map(|standing| situation.find(standing))
+        .find_map(|classification| situation.find(classification))
     {
         return wait(wait_limit(plan), unclear);
     }
-    if let Some(unsettled) = situation.find(Standing::ServiceUnsettled) {
+    if let Some(unsettled) = situation.find(Classification::ServiceUnsettled) {
         return wait(WAIT_MAX, unsettled);
     }
     if let Some(too_few) = situation
-        .find(Standing::TooFewCalls)
+        .find(Classification::TooFewCalls)
         .filter(|_| situation.is_late)
     {
         return wait(wait_limit(plan), too_few);
@@ -213,16 +213,17 @@ fn table(situation: &Situation<'_>) -> Decided {
         return wait(wait_limit(plan), Finding::new(Cause::Analysis, message));
     }
 
-    // 7. None of these. A step back ends when the service has been calm for some minutes, and any
+    // 7. None of these. A step back ends when the service has been healthy for some minutes, and any
     // other step when its time is over.
     if is_stepped_back && (is_above_repeated_bake || !rollout.has_shipped) {
-        let (reason, calm) = (&past.step_back_reason, describe_time(plan, SETTLING));
-        if past.calm_intervals >= SETTLING {
-            let message = format!("the service has been within its thresholds for {calm}");
+        let (reason, settling) = (&past.step_back_reason, describe_time(plan, SETTLING));
+        if past.healthy_intervals >= SETTLING {
+            let message = format!("the service has been within its thresholds for {settling}");
             return (Action::Return, Finding::new(Cause::None, message));
         }
-        let message =
-            format!("{reason}. The rollout returns when the service has been calm for {calm}");
+        let message = format!(
+            "{reason}. The rollout returns when the service has been healthy for {settling}"
+        );
         return wait(WAIT_MAX, Finding::new(Cause::ServiceWorse, message));
     }
     let has_passed = situation.is_complete && phase != Some(Phase::Shipped);
@@ -281,9 +282,9 @@ fn with(finding: Finding, sentence: &str) -> Finding {
 }
 
 impl Findings {
-    /// The reason of the first signal with this standing.
-    pub(crate) fn find(&self, standing: Standing) -> Option<Finding> {
-        let found = self.signals.iter().find(|(own, _)| *own == standing);
+    /// The reason of the first signal with this classification.
+    pub(crate) fn find(&self, classification: Classification) -> Option<Finding> {
+        let found = self.signals.iter().find(|(own, _)| *own == classification);
         found.map(|(_, finding)| finding.clone())
     }
 
@@ -294,14 +295,14 @@ impl Findings {
 }
 
 impl Situation<'_> {
-    /// The reason of the first signal with this standing. A service does not count while only its
+    /// The reason of the first signal with this classification. A service does not count while only its
     /// control does harm, because each wait would prolong that.
-    pub(crate) fn find(&self, standing: Standing) -> Option<Finding> {
+    pub(crate) fn find(&self, classification: Classification) -> Option<Finding> {
         let mut services = self
             .services
             .iter()
             .filter(|service| !service.is_control_the_cause());
-        services.find_map(|service| service.find(standing))
+        services.find_map(|service| service.find(classification))
     }
 
     pub(crate) fn worse_control(&self) -> Option<Finding> {
@@ -318,6 +319,6 @@ impl Situation<'_> {
             .filter(|service| service.worse_control.is_none());
         others
             .flat_map(|service| &service.signals)
-            .any(|(standing, _)| *standing >= Standing::WorseMean)
+            .any(|(classification, _)| *classification >= Classification::WorseMean)
     }
 }

@@ -100,8 +100,8 @@ impl Following {
             .await;
         let mut acks = callers.acks(services, revision);
         if is_behind {
-            let doubt = "the replica that answers has not applied the change yet";
-            acks.doubts.push(doubt.to_owned());
+            let reason_to_wait = "the replica that answers has not applied the change yet";
+            acks.reasons_to_wait.push(reason_to_wait.to_owned());
         }
         acks
     }
@@ -168,7 +168,10 @@ fn message(acks: Acks) -> AcksResponse {
             .collect(),
         unreachable_replicas: acks.unreachable.clone(),
         complete: acks.complete(),
-        warnings: acks.warnings().chain(acks.doubts.iter().cloned()).collect(),
+        warnings: acks
+            .warnings()
+            .chain(acks.reasons_to_wait.iter().cloned())
+            .collect(),
         absent: acks.absent,
     }
 }

@@ -44,7 +44,10 @@ impl Admin {
             total: acks.callers as u32,
             confirmed: acks.confirmed() as u32,
             route_revision,
-            warnings: acks.warnings().chain(acks.doubts.clone()).collect(),
+            warnings: acks
+                .warnings()
+                .chain(acks.reasons_to_wait.clone())
+                .collect(),
         })
     }
 }

@@ -10,7 +10,7 @@ use trimtab_load::service_load::{ClusterLoad, ServiceLoad};
 use trimtab_proto::calls::Outcome;
 use trimtab_proto::internal::v1::{CallerAck, TablePeriod};
 use trimtab_proto::v1::{
-    DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, ServiceTotals, StockCaller,
+    DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, ServiceTotals, ThirdPartyCaller,
 };
 use trimtab_registry::group::{GroupState, Tally};
 use trimtab_registry::instance::Instance;
@@ -31,7 +31,7 @@ use crate::convert;
 use crate::raft::transport::query::ASK_TIMEOUT;
 use crate::replica::errors::from_invalid;
 
-const STOCK_CALLERS_MAX: usize = 100;
+const THIRD_PARTY_CALLERS_MAX: usize = 100;
 const STATUSES_MAX: usize = 10;
 
 impl Admin {
@@ -104,9 +104,11 @@ fn describe(
 ) -> DescribeResponse {
     let service = std::slice::from_ref(&view.service);
     let acks = cluster.acks(service, view.route_revision.0);
-    let stock = stock_callers(&view.service, cluster);
+    let third_party = third_party_callers(&view.service, cluster);
     let behind = callers_behind::list(&acks, &details.stored.changes);
-    let mut rejecting = stock.iter().filter(|caller| !caller.refusal.is_empty());
+    let mut rejecting = third_party
+        .iter()
+        .filter(|caller| !caller.refusal.is_empty());
     let mut count = CallerCount {
         callers: acks.callers,
         confirmed: acks.confirmed(),
@@ -135,7 +137,7 @@ fn describe(
     // These alarms are about the registry. Without a quorum, one alarm about that is enough.
     if !details.is_cut_off {
         described.warnings = acks.warnings().collect();
-        let unknown = alarms::callers::unknown(acks.doubts.clone());
+        let unknown = alarms::callers::unknown(acks.reasons_to_wait.clone());
         described.alarms.extend(unknown);
     }
     DescribeResponse {
@@ -147,11 +149,11 @@ fn describe(
         unsupported: unsupported_settings::list(&view.route, &all),
         unreachable_replicas: acks.unreachable.clone(),
         callers_behind: callers_behind::messages(&behind),
-        stock_callers_total: stock.len() as u32,
-        stock_callers: stock
+        third_party_callers_total: third_party.len() as u32,
+        third_party_callers: third_party
             .into_iter()
-            .take(STOCK_CALLERS_MAX)
-            .map(stock_caller)
+            .take(THIRD_PARTY_CALLERS_MAX)
+            .map(third_party_caller)
             .collect(),
         ..described
     }
@@ -233,9 +235,9 @@ pub(crate) fn overview(
 }
 
 /// Callers that use xDS or DNS: first those that rejected a response, then the furthest behind.
-fn stock_callers<'a>(service: &ServiceName, cluster: &'a ClusterAcks) -> Vec<&'a CallerAck> {
-    let stock = |caller: &&CallerAck| !caller.kind.is_empty();
-    let mut callers: Vec<&CallerAck> = cluster.callers_of(service).filter(stock).collect();
+fn third_party_callers<'a>(service: &ServiceName, cluster: &'a ClusterAcks) -> Vec<&'a CallerAck> {
+    let third_party = |caller: &&CallerAck| !caller.kind.is_empty();
+    let mut callers: Vec<&CallerAck> = cluster.callers_of(service).filter(third_party).collect();
     let is_named = |caller: &CallerAck| !caller.caller_id.is_empty();
     callers.sort_by_key(|caller| {
         (
@@ -247,8 +249,8 @@ fn stock_callers<'a>(service: &ServiceName, cluster: &'a ClusterAcks) -> Vec<&'a
     callers
 }
 
-fn stock_caller(caller: &CallerAck) -> StockCaller {
-    StockCaller {
+fn third_party_caller(caller: &CallerAck) -> ThirdPartyCaller {
+    ThirdPartyCaller {
         caller_id: caller.caller_id.clone(),
         kind: caller.kind.clone(),
         name: caller.name.clone(),
@@ -341,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn stock_callers_with_rejections_come_first() {
+    fn third_party_callers_with_rejections_come_first() {
         let mut cluster = ClusterAcks::default();
         let grpc = "gRPC Go 1.80";
         for caller in [
@@ -360,18 +362,21 @@ mod tests {
             &ServiceDetails::default(),
         );
         let ids = described
-            .stock_callers
+            .third_party_callers
             .iter()
             .map(|caller| caller.caller_id.as_str());
         assert_eq!(ids.collect::<Vec<_>>(), ["d", "c", "b"]);
-        assert_eq!((described.callers, described.stock_callers_total), (4, 3));
+        assert_eq!(
+            (described.callers, described.third_party_callers_total),
+            (4, 3)
+        );
         let alarm = "1 of the callers reject updates and keep their last configuration; \
                      \"web-d (gRPC Go 1.80)\": \"no such policy\"";
         assert_eq!(described.alarms[0].message, alarm);
     }
 
     #[test]
-    fn number_of_stock_callers_is_limited() {
+    fn number_of_third_party_callers_is_limited() {
         let mut cluster = ClusterAcks::default();
         for number in 0..150 {
             let caller = caller(&number.to_string(), "envoy 1.40", 1, "");
@@ -384,7 +389,7 @@ mod tests {
             &ServiceLoad::default(),
             &ServiceDetails::default(),
         );
-        assert_eq!(described.stock_callers.len(), STOCK_CALLERS_MAX);
-        assert_eq!(described.stock_callers_total, 150);
+        assert_eq!(described.third_party_callers.len(), THIRD_PARTY_CALLERS_MAX);
+        assert_eq!(described.third_party_callers_total, 150);
     }
 }

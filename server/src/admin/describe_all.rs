@@ -101,7 +101,7 @@ impl Admin {
         // Without a quorum one alarm about it is enough.
         if !possibly_stale {
             let acks = cluster.acks(&[], 0);
-            let reasons = acks.warnings().chain(acks.doubts.clone());
+            let reasons = acks.warnings().chain(acks.reasons_to_wait.clone());
             alarms.extend(alarms::callers::unknown(reasons));
         }
         let silent = facts.silent_sources.iter();

@@ -40,7 +40,10 @@ pub(super) struct Monitor {
 impl Admin {
     /// Keeps the last status recent, until it is cancelled.
     pub(crate) async fn monitor_services(self) {
-        self.context.handle.wait_for_health(|health| health.has_caught_up).await;
+        self.context
+            .handle
+            .wait_for_health(|health| health.has_caught_up)
+            .await;
         self.context.timeline.start();
         loop {
             // An error means that the replica is stopping.
@@ -86,7 +89,10 @@ impl Admin {
         self.status_at_pace((Duration::ZERO, Duration::ZERO)).await
     }
 
-    async fn status_at_pace(&self, pace: (Duration, Duration)) -> Result<Arc<RegistryStatus>, Status> {
+    async fn status_at_pace(
+        &self,
+        pace: (Duration, Duration),
+    ) -> Result<Arc<RegistryStatus>, Status> {
         let asked = Instant::now();
         let _gathering = self.monitor.gathering.lock().await;
         if let Some(last) = self.last_status()
@@ -135,7 +141,10 @@ impl Admin {
 
     /// Sets `since` of the alarms whose start this replica has seen.
     pub(crate) fn add_alarm_times(&self, service: &mut DescribeResponse) {
-        self.monitor.alarms.lock().add_start_times(&mut service.alarms);
+        self.monitor
+            .alarms
+            .lock()
+            .add_start_times(&mut service.alarms);
     }
 
     /// The calls to all services in the last hour.

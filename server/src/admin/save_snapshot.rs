@@ -26,7 +26,7 @@ pub(super) const SAVES_MAX: usize = 2;
 
 /// With `allow_stale`: how long to wait for a quorum before the snapshot is marked as possibly
 /// stale.
-const QUORUM_PATIENCE: Duration = Duration::from_secs(1);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client that reads nothing for this time loses its snapshot, so that others can save one.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
@@ -81,7 +81,7 @@ async fn confirm(context: &Context, allow_stale: bool) -> Result<SnapshotFileSou
     if context.possibly_stale() {
         return Ok(SnapshotFileSource::Replica);
     }
-    match timeout(QUORUM_PATIENCE, context.handle.operator_read_barrier()).await {
+    match timeout(QUORUM_TIMEOUT, context.handle.operator_read_barrier()).await {
         Ok(Ok(_)) => Ok(SnapshotFileSource::Quorum),
         Ok(Err(_)) | Err(_) => Ok(SnapshotFileSource::Replica),
     }

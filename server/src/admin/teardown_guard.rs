@@ -59,7 +59,7 @@ impl TeardownCheck<'_> {
         if !acks.complete() {
             return Err(InUse::ForNow(format!(
                 "callers of service {service} that are not connected now may still call group {group}: {}. Try again later",
-                acks.doubts.join("; ")
+                acks.reasons_to_wait.join("; ")
             )));
         }
         let by_name = service.of_group(group);

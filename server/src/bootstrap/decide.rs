@@ -50,14 +50,14 @@ pub(super) fn decide_new_cluster(
             disk_id: own.disk_id,
         },
     )]);
-    let (mut silent, mut doubts, mut members) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut silent, mut reasons_to_wait, mut members) = (Vec::new(), Vec::new(), Vec::new());
     for (id, answer) in answers {
         let Ok(answer) = answer else {
             silent.push(*id);
             continue;
         };
         if let Some(founder_problem) = founder_problem(*id, answer, addresses) {
-            doubts.push(founder_problem);
+            reasons_to_wait.push(founder_problem);
             continue;
         }
         if answer.cluster_id != 0 {
@@ -69,7 +69,7 @@ pub(super) fn decide_new_cluster(
         };
         founders.insert(*id, member);
     }
-    let is_whole = silent.is_empty() && doubts.is_empty();
+    let is_whole = silent.is_empty() && reasons_to_wait.is_empty();
     let has_same_founders = |member: &IdentifyResponse| {
         member.cluster_id == cluster_id(&founders) && member.known_disk == own.disk_id
     };
@@ -82,7 +82,7 @@ pub(super) fn decide_new_cluster(
             decision => decision,
         });
     }
-    let mut reasons = doubts;
+    let mut reasons = reasons_to_wait;
     if !silent.is_empty() {
         reasons.push(format!("{} to answer", list(&silent)));
     }

@@ -42,10 +42,10 @@ pub struct Acks {
     /// Lost callers that are not connected again, as far as their number is known.
     pub absent: u32,
     /// The reasons why there may be more callers, for operators.
-    pub doubts: Vec<String>,
+    pub reasons_to_wait: Vec<String>,
     /// Replicas that did not answer.
     pub unreachable: Vec<u64>,
-    /// Those of them that are no reason for doubt any more.
+    /// Those of them that are no reason to wait any more.
     pub written_off: Vec<u64>,
 }
 
@@ -152,7 +152,7 @@ impl ClusterAcks {
         reported.complete() && self.in_flight(service, group).is_empty()
     }
 
-    /// The acks of `services`. The doubts are about all services that were requested.
+    /// The acks of `services`. The reasons to wait are about all services that were requested.
     pub fn acks(&self, services: &[ServiceName], revision: u64) -> Acks {
         self.acks_by(Returned::ByCount, services, revision)
     }
@@ -163,7 +163,7 @@ impl ClusterAcks {
         let mut laggards: Vec<CallerAck> = laggards.cloned().collect();
         laggards.sort_by_cached_key(|ack| (ack.caller_id.is_empty(), ack.caller_id.clone()));
 
-        let (mut absent, mut doubts) = (CallerCounts::default(), Vec::new());
+        let (mut absent, mut reasons_to_wait) = (CallerCounts::default(), Vec::new());
         let mut written_off = self.unreachable.clone();
         for loss in self.losses.values() {
             // Only another replica cannot reach it. Its own answer has its callers and losses.
@@ -171,15 +171,15 @@ impl ClusterAcks {
                 continue;
             }
             absent.raise_to(&loss.absent(&self.connected));
-            if let Some(doubt) = loss.doubt(&self.connected, returned) {
-                doubts.push(doubt);
+            if let Some(reason_to_wait) = loss.reason_to_wait(&self.connected, returned) {
+                reasons_to_wait.push(reason_to_wait);
                 written_off.remove(&loss.replica);
             }
         }
-        doubts.dedup();
+        reasons_to_wait.dedup();
         let not_asked = self.members.difference(&self.answered);
         for replica in not_asked.filter(|replica| !self.unreachable.contains(replica)) {
-            doubts.push(format!(
+            reasons_to_wait.push(format!(
                 "replica {replica} was just added: its callers are not counted yet"
             ));
         }
@@ -188,7 +188,7 @@ impl ClusterAcks {
             callers: callers().count(),
             laggards,
             absent: absent.fold(0, u32::saturating_add),
-            doubts,
+            reasons_to_wait,
             unreachable: self.unreachable.iter().copied().collect(),
             written_off: written_off.into_iter().collect(),
         }
@@ -197,7 +197,7 @@ impl ClusterAcks {
 
 impl Acks {
     pub fn complete(&self) -> bool {
-        self.laggards.is_empty() && self.doubts.is_empty()
+        self.laggards.is_empty() && self.reasons_to_wait.is_empty()
     }
 
     pub fn confirmed(&self) -> usize {

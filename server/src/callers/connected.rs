@@ -46,7 +46,7 @@ pub struct ConnectionId(u64);
 pub struct CallerStats {
     /// Callers with the client crate.
     pub clients: u64,
-    /// Stock gRPC clients and Envoys.
+    /// gRPC's own clients and Envoys.
     pub xds: u64,
     /// 1 while DNS clients may use an answer.
     pub dns: u64,
@@ -212,7 +212,7 @@ impl Callers {
     }
 
     /// A client opened an xDS stream.
-    pub fn connect_stock(
+    pub fn connect_xds(
         &self,
         caller_id: String,
         name: String,

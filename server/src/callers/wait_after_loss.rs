@@ -109,7 +109,7 @@ impl Loss {
     }
 
     /// Why a caller may use an older route because of this loss. `None` if none can.
-    pub fn doubt(&self, connected: &CallerCounts, returned: Returned) -> Option<String> {
+    pub fn reason_to_wait(&self, connected: &CallerCounts, returned: Returned) -> Option<String> {
         let absent = self.absent(connected);
         let may_stand_in =
             returned == Returned::ByTime && self.expected.has_xds_callers() && !self.is_over();
@@ -141,15 +141,15 @@ impl Loss {
             None => "Its callers".to_owned(),
         };
         let seconds = left.as_secs_f64().ceil();
-        let mut doubt = format!(
+        let mut reason_to_wait = format!(
             "replica {replica} {event}. {callers} may use an older route for at most {seconds} s more"
         );
         if self.cause == Cause::Hung && waits_for_xds {
-            doubt += &format!(
+            reason_to_wait += &format!(
                 ". A gRPC client stays on a replica that hangs. To end this, kill the process of replica {replica}"
             );
         }
-        Some(doubt)
+        Some(reason_to_wait)
     }
 }
 

@@ -328,7 +328,7 @@ impl Leases {
                 continue;
             };
             let due = stats.take_due(now, &self.settings, room);
-            if stats.is_calm() {
+            if stats.is_quiet() {
                 self.unsettled.remove(&service);
             }
             for key in due {

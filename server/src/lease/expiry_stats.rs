@@ -67,7 +67,7 @@ impl FailureDomain {
 struct Protection {
     since: LeaseTime,
     /// Time since which the number of silent leases is below the limits again.
-    calm: Option<LeaseTime>,
+    recovered_at: Option<LeaseTime>,
 }
 
 /// Counts the leases of one service.
@@ -169,7 +169,7 @@ impl ExpiryStats {
     }
 
     /// Whether no lease is due and no protection is active.
-    pub(crate) fn is_calm(&self) -> bool {
+    pub(crate) fn is_quiet(&self) -> bool {
         self.due.is_empty() && self.protections.is_empty()
     }
 
@@ -233,14 +233,19 @@ impl ExpiryStats {
             let Some(protection) = self.protections.get_mut(&scope) else {
                 if is_mass_loss && waits {
                     let since = now;
-                    self.protections
-                        .insert(scope, Protection { since, calm: None });
+                    self.protections.insert(
+                        scope,
+                        Protection {
+                            since,
+                            recovered_at: None,
+                        },
+                    );
                 }
                 continue;
             };
             let has_timed_out = protection.since.after(settings.mass_expiry_hold) <= now;
             if is_mass_loss {
-                protection.calm = None;
+                protection.recovered_at = None;
                 // A protection that timed out stays, so that the same loss does not start another
                 // one.
                 if !waits && !has_timed_out {
@@ -248,8 +253,8 @@ impl ExpiryStats {
                 }
                 continue;
             }
-            let calm = *protection.calm.get_or_insert(now);
-            if has_timed_out || !waits || calm.after(self.longest_ttl) <= now {
+            let recovered_at = *protection.recovered_at.get_or_insert(now);
+            if has_timed_out || !waits || recovered_at.after(self.longest_ttl) <= now {
                 self.protections.remove(&scope);
             }
         }
@@ -273,8 +278,12 @@ impl ExpiryStats {
         let mut mass_expiries = Vec::new();
         for (scope, protection) in &self.protections {
             let end = protection.since.after(settings.mass_expiry_hold);
-            let calm = protection.calm.map(|calm| calm.after(self.longest_ttl));
-            let ends_in = calm.map_or(end, |calm| calm.min(end)).since(now);
+            let recovered_at = protection
+                .recovered_at
+                .map(|recovered_at| recovered_at.after(self.longest_ttl));
+            let ends_in = recovered_at
+                .map_or(end, |recovered_at| recovered_at.min(end))
+                .since(now);
             let delayed = by_scope.remove(scope).unwrap_or_default();
             let is_new = delayed.iter().any(|(domain, _)| !reported.contains(domain));
             if ends_in.is_zero() || !is_new {
@@ -291,7 +300,7 @@ impl ExpiryStats {
                 common: common(scope, delayed.iter().map(|(domain, _)| *domain)),
                 age: now.since(protection.since),
                 ends_in,
-                calm: protection.calm.is_some(),
+                is_ending: protection.recovered_at.is_some(),
             });
         }
         mass_expiries

@@ -68,7 +68,7 @@ pub struct MassExpiry {
     /// Maximum time until the protection ends.
     pub ends_in: Duration,
     /// Whether enough instances send keepalives again. The others have one more TTL to do so.
-    pub calm: bool,
+    pub is_ending: bool,
 }
 
 impl MassExpiry {
@@ -105,7 +105,7 @@ impl MassExpiry {
             });
             reason.push_str(&scope_text(scope));
         }
-        if self.calm {
+        if self.is_ending {
             reason.push_str("; some send keepalives again, and the others get more time");
         }
         let (delayed, seconds) = (self.delayed, self.ends_in.as_secs_f64().ceil());

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct PeerActivity {
     now: u64,
     /// Ticks without a message after which a member counts as inactive.
-    patience: u64,
+    time_limit: u64,
     last_message: BTreeMap<u64, u64>,
     /// Members to which a message was lost, and which have sent nothing since.
     lost: BTreeSet<u64>,
@@ -19,7 +19,7 @@ impl PeerActivity {
     pub(super) fn new(election_ticks: usize) -> Self {
         Self {
             now: 0,
-            patience: 2 * election_ticks as u64,
+            time_limit: 2 * election_ticks as u64,
             last_message: BTreeMap::new(),
             lost: BTreeSet::new(),
         }
@@ -45,7 +45,7 @@ impl PeerActivity {
 
     pub(super) fn is_active(&self, member: u64) -> bool {
         let when = self.last_message.get(&member);
-        when.is_some_and(|when| self.now - when <= self.patience)
+        when.is_some_and(|when| self.now - when <= self.time_limit)
     }
 
     /// Removes the data of replicas that are not members.

@@ -11,7 +11,7 @@ use trimtab_client::{Client, Registration};
 use trimtab_proto::v1::{ChangeKind, GroupWeight, Instance, KnownRoute, RegisterRequest, Route};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::{Cluster, address_of};
-use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 
 use super::actors::{instance, start_caller};
 use super::{confirmed, switch};
@@ -209,7 +209,7 @@ async fn callers_follow_a_registry_that_started_empty() {
     )
     .await;
     let switched = switch(&operator, "v2").await;
-    let followed = timeout(PATIENCE, confirmed(&operator, switched)).await;
+    let followed = timeout(WAIT_TIMEOUT, confirmed(&operator, switched)).await;
     followed.expect("the caller follows the new registry");
     // A call that started before the switch may still be in flight.
     caller.reaches("v2").await;

@@ -166,9 +166,9 @@ impl RolloutLedger {
             }
             Move::Return => {
                 let is_control_bad = canaries.any(|canary| !self.has_healthy_controls(canary));
-                let is_calm = asked.finding.cause == Cause::None;
+                let is_healthy = asked.finding.cause == Cause::None;
                 ensure(
-                    is_calm || is_control_bad,
+                    is_healthy || is_control_bad,
                     "a healthy control ended a step back",
                 )
             }

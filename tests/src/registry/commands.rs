@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::Registry;
-use crate::eventually::{PATIENCE, wait_at_most, wait_until};
+use crate::eventually::{WAIT_TIMEOUT, wait_at_most, wait_until};
 use crate::process::{Done, Process, user_command};
 
 impl Registry {
@@ -54,7 +54,7 @@ impl Registry {
     pub fn until(&self, arguments: &[&str], wanted: impl Fn(&Value) -> bool) -> Value {
         let arguments = [arguments, &["--output", "json"]].concat();
         let mut last = String::new();
-        let found = wait_at_most(PATIENCE, || {
+        let found = wait_at_most(WAIT_TIMEOUT, || {
             let done = self.run(&arguments);
             let answer = serde_json::from_str(&done.stdout).unwrap_or(Value::Null);
             last = done.stdout + &done.stderr;

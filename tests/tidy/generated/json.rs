@@ -24,7 +24,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("RouteChange.subject", NULL_IF_EMPTY),
     ("RoutePolicy.subset_size", NULL_IF_EMPTY),
     ("StatusResponse.leader_id", NULL_IF_EMPTY),
-    ("StockCaller.refusal", NULL_IF_EMPTY),
+    ("ThirdPartyCaller.refusal", NULL_IF_EMPTY),
     ("View.canary", NULL_IF_EMPTY),
     // The outer message only adds some fields to the inner one.
     ("AddReplicaResponse.members", "flatten"),

@@ -23,14 +23,14 @@ pub(super) fn text(status: &StatusResponse) -> String {
         "{leader}, {quorum}, cluster version {}\n{}{}\n{}\n{}",
         status.cluster_version,
         alarm::list(&status.alarms),
-        standing(&status.replicas),
+        summary(&status.replicas),
         data(&status.replicas),
         holdings(&status.replicas)
     )
 }
 
 /// The address, role and version of each replica.
-fn standing(replicas: &[ReplicaStatus]) -> String {
+fn summary(replicas: &[ReplicaStatus]) -> String {
     let mut table = Table::new(&[">ID", "ADDRESS", "ROLE", ">TERM", ">LAG", ">UP", "VERSION"]);
     for replica in replicas {
         let mut row: Vec<Cell> = vec![

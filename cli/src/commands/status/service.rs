@@ -80,7 +80,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         + &failing_instances(status)
         + &not_ready(status)
         + &drained(status, uses_tls)
-        + &stock_callers(status)
+        + &third_party_callers(status)
 }
 
 fn callers(status: &DescribeResponse) -> String {
@@ -93,7 +93,7 @@ fn callers(status: &DescribeResponse) -> String {
         ),
     };
     let has_eureka = status
-        .stock_callers
+        .third_party_callers
         .iter()
         .any(|caller| caller.kind == eureka::CALLER_KIND);
     let unreported = if has_eureka {
@@ -293,8 +293,8 @@ fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
 }
 
 /// Lists the callers that do not use this client library. The text is empty if there are none.
-fn stock_callers(status: &DescribeResponse) -> String {
-    if status.stock_callers.is_empty() {
+fn third_party_callers(status: &DescribeResponse) -> String {
+    if status.third_party_callers.is_empty() {
         return String::new();
     }
     let mut table = Table::new(&[
@@ -304,7 +304,7 @@ fn stock_callers(status: &DescribeResponse) -> String {
         ">REVISION",
         "THIS ROUTE",
     ]);
-    for caller in &status.stock_callers {
+    for caller in &status.third_party_callers {
         let follows = if !caller.refusal.is_empty() {
             Cell::styled("refused", BAD)
         } else if caller.revision < status.route_revision {
@@ -320,14 +320,15 @@ fn stock_callers(status: &DescribeResponse) -> String {
             follows,
         ]);
     }
-    let unnamed = (status.stock_callers_total as usize).saturating_sub(status.stock_callers.len());
+    let unnamed = (status.third_party_callers_total as usize)
+        .saturating_sub(status.third_party_callers.len());
     let more = match unnamed {
         0 => String::new(),
         more => format!("and {} more\n", format_count(more as u64)),
     };
     // With TLS a name ends with its identity, which an operator may need to revoke.
     if !status
-        .stock_callers
+        .third_party_callers
         .iter()
         .any(|caller| caller.name.contains(" of "))
     {
@@ -369,7 +370,7 @@ fn format_latency(latency: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::v1::StockCaller;
+    use trimtab_proto::v1::ThirdPartyCaller;
 
     use super::*;
     use crate::output::table::WIDTH;
@@ -452,7 +453,7 @@ note: latency is unknown, because callers report none: v41
 
     #[test]
     fn callers_without_our_client_are_listed_with_how_far_they_are() {
-        let caller = |kind: &str, name: &str, revision, refusal: &str| StockCaller {
+        let caller = |kind: &str, name: &str, revision, refusal: &str| ThirdPartyCaller {
             caller_id: String::new(),
             kind: kind.into(),
             name: name.into(),
@@ -461,15 +462,15 @@ note: latency is unknown, because callers report none: v41
             refusal: refusal.into(),
         };
         let status = DescribeResponse {
-            stock_callers: vec![
+            third_party_callers: vec![
                 caller("envoy 1.40", "edge", 8_700, "no such policy"),
                 caller("DNS", "answers are kept for 5 s", 8_800, ""),
                 caller("gRPC Go 1.80", "web-1", 8_812, ""),
             ],
-            stock_callers_total: 1_003,
+            third_party_callers_total: 1_003,
             ..catalog()
         };
-        let plain = anstream::adapter::strip_str(&stock_callers(&status)).to_string();
+        let plain = anstream::adapter::strip_str(&third_party_callers(&status)).to_string();
         assert_eq!(
             plain,
             "\

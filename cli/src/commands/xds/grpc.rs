@@ -1,4 +1,4 @@
-//! The bootstrap configuration of stock gRPC clients.
+//! The bootstrap configuration of gRPC's own clients.
 
 use serde_json::{Value, json};
 

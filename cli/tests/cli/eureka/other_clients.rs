@@ -16,7 +16,7 @@ fn polls_without_cookies_are_one_caller_whose_old_list_delays_a_teardown() {
     let status = registry.json(&["status", "catalog"]);
     assert_eq!(status["callers"], 1, "{status:#}");
     assert_eq!(
-        status["stock_callers"][0]["name"],
+        status["third_party_callers"][0]["name"],
         "127.0.0.1, ReactorNetty"
     );
     let refusal = registry.run(&["teardown", "catalog", "v1"]).stderr;

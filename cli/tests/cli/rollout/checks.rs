@@ -112,5 +112,8 @@ fn check_without_an_answer_pauses_and_one_without_a_job_raises_an_alarm() {
 #[test]
 fn unknown_name_of_a_signal_is_refused_with_the_known_ones() {
     let refused = Releases::of(&["catalog"]).expect(3, "rollout start catalog v2 --ignore speed");
-    assert_says(&refused.stderr, &["failures, successes, responses", "speed"]);
+    assert_says(
+        &refused.stderr,
+        &["failures, successes, responses", "speed"],
+    );
 }

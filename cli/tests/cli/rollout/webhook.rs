@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::harness::Harness;
 use trimtab_tests::process::{Process, user_command};
 
@@ -157,7 +157,7 @@ fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
     }
     let registry = Harness::replicas(1).flags(&flags).spawn(TRIMTAB);
     let next_text = || {
-        let (head, body) = requests.recv_timeout(PATIENCE).unwrap();
+        let (head, body) = requests.recv_timeout(WAIT_TIMEOUT).unwrap();
         assert!(head.contains("authorization: Bearer token"), "{head}");
         assert_eq!(body.as_object().unwrap().len(), 1, "{body}");
         body["text"].as_str().unwrap().to_owned()

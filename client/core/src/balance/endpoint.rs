@@ -149,7 +149,7 @@ impl<C: Connection> Endpoint<C> {
         let has_response = call.latency.is_some();
         let duration = now.saturating_duration_since(call.started);
         let was_cancelled_late =
-            || outcome == Outcome::Cancelled && !has_response && duration >= self.patience(now);
+            || outcome == Outcome::Cancelled && !has_response && duration >= self.time_limit(now);
         let is_suspicious = stats.outliers.record(match outcome {
             _ if was_cancelled_late() => Outcome::Failure,
             outcome => outcome,
@@ -171,7 +171,7 @@ impl<C: Connection> Endpoint<C> {
     }
 
     /// The time after which a cancelled call counts as a failure.
-    fn patience(&self, now: Instant) -> Duration {
+    fn time_limit(&self, now: Instant) -> Duration {
         let latency = self.stats().latency().get(now, false);
         let latency = latency.unwrap_or(LATENCY_DEFAULT);
         CANCELLED_MIN.max(latency * CANCELLED_LATENCIES)

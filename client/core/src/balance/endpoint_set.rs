@@ -186,7 +186,7 @@ impl<C: Connection> EndpointSet<C> {
         let picker = picker.with_rule_groups(self.rule_pickers(&config, rng));
         let (mut groups, mut weights) =
             (picker.fallback().unreachable.clone(), self.weights.clone());
-        // The registry excuses a drain too, but not in a report that arrives long after it.
+        // The registry tolerates a drain too, but not in a report that arrives long after it.
         groups.retain(|group| !view.is_drained(group));
         weights.sort_by_cached_key(|(group, _)| rank(&view.bucket_order, group));
         let counter = self

@@ -132,7 +132,7 @@ mod tests {
             for step in 1..=STEPS {
                 let now = begun + DURATION * (step - 1) / STEPS;
                 let has_stepped = set.tick(now, FakeConnection::connected, rng);
- assert_eq!(has_stepped, step > 1, "{step}");
+                assert_eq!(has_stepped, step > 1, "{step}");
                 let picker = set.picker(now, rng);
                 let to_new = (0..4_000).filter(|_| {
                     let picked = pick(&picker, &mut None, &[], &Affinity::default(), now, rng);

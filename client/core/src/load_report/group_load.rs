@@ -13,7 +13,7 @@ use trimtab_proto::v1::{MethodCalls, ResponseSamples};
 
 use crate::load_report::methods::{Key, Methods};
 use crate::load_report::samples::{Sample, Sampling};
-use crate::load_report::waits::{Usual, Waiting, Waits};
+use crate::load_report::waits::{Baseline, Waiting, Waits};
 use crate::metrics::GroupMetrics;
 use crate::outcome::Outcome;
 use crate::sticky::Bucket;
@@ -291,14 +291,14 @@ impl GroupLoad {
         self.state().has_changed
     }
 
-    pub(super) fn usual(&self) -> Option<Usual> {
-        self.state().waits.usual()
+    pub(super) fn baseline(&self) -> Option<Baseline> {
+        self.state().waits.baseline()
     }
 
-    /// Counts the calls that hang as failed. `usual` is what is usual for the service.
-    pub(super) fn count_hanging(&self, usual: Option<Usual>, now: Instant) {
+    /// Counts the calls that hang as failed. `baseline` is what is usual for the service.
+    pub(super) fn count_hanging(&self, baseline: Option<Baseline>, now: Instant) {
         let mut state = self.state();
-        for call in state.waits.take_hanging(usual, now) {
+        for call in state.waits.take_hanging(baseline, now) {
             state.count_failure(Some(&call.instance), call.key, Status::TIMEOUT);
         }
         state.waits.forget_old(now);

@@ -159,10 +159,10 @@ fn long_stream_that_the_caller_drops_is_a_success() {
 
 #[test]
 fn call_that_is_given_up_fails_only_after_an_unusual_wait() {
-    for (usual, wait, expected) in [(5, 50, (0, 0)), (5, 200, (1, 1)), (900, 1_000, (0, 0))] {
-        let mut caller = Caller::used_to(ms(usual));
+    for (baseline, wait, expected) in [(5, 50, (0, 0)), (5, 200, (1, 1)), (900, 1_000, (0, 0))] {
+        let mut caller = Caller::used_to(ms(baseline));
         caller.call("v2", ms(wait), Outcome::Cancelled);
-        assert_eq!(caller.report("v2"), expected, "{usual} ms, {wait} ms");
+        assert_eq!(caller.report("v2"), expected, "{baseline} ms, {wait} ms");
     }
 }
 

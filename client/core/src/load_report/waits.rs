@@ -16,7 +16,7 @@ use crate::load_report::methods::Key;
 const FAR: u32 = 4;
 
 /// A call that still waits never hangs before this time.
-const PATIENCE_MIN: Duration = Duration::from_secs(5);
+const HANG_LIMIT_MIN: Duration = Duration::from_secs(5);
 
 /// A call that is given up does not hang if its instance was silent for less than this time.
 const SILENCE_MIN: Duration = Duration::from_millis(100);
@@ -43,7 +43,7 @@ pub(super) struct Waits {
     /// For each instance: the start of the first call that was given up since its last answer.
     silent_since: BTreeMap<Arc<str>, Instant>,
     /// What was usual for the service at the last report.
-    of_service: Option<Usual>,
+    of_service: Option<Baseline>,
 }
 
 /// A call without response headers.
@@ -62,7 +62,7 @@ struct Answers {
 
 /// The usual waits of a group.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Usual {
+pub(super) struct Baseline {
     /// The number of answers that these times come from.
     answers: u64,
     median: Duration,
@@ -71,15 +71,15 @@ pub(super) struct Usual {
     long_poll: Duration,
 }
 
-impl Usual {
+impl Baseline {
     /// What is usual for a service with these groups. `None` without any.
-    pub(super) fn of_service(groups: &[Usual]) -> Option<Usual> {
+    pub(super) fn of_service(groups: &[Baseline]) -> Option<Baseline> {
         let main = *groups.iter().max_by_key(|group| group.answers)?;
         // Late in a rollout the canary has most answers. Its calls that hang look like long polls,
         // but the other groups have no such calls.
         let others = groups.iter().filter(|group| group.answers >= ANSWERS_MIN);
         let long_poll = others.fold(main.long_poll, |least, group| least.min(group.long_poll));
-        Some(Usual { long_poll, ..main })
+        Some(Baseline { long_poll, ..main })
     }
 }
 
@@ -108,8 +108,8 @@ impl Waits {
     /// Hedges and short timeouts end each call early. So the silence of the instance is measured
     /// across consecutive calls.
     pub(super) fn give_up(&mut self, instance: &Arc<str>, started: Instant, now: Instant) -> bool {
-        let usual = self.of_service.or_else(|| self.usual());
-        let median = usual.map_or(Duration::ZERO, |usual| usual.median);
+        let baseline = self.of_service.or_else(|| self.baseline());
+        let median = baseline.map_or(Duration::ZERO, |baseline| baseline.median);
         if now.saturating_duration_since(started) < median * FAR / 2 {
             return false;
         }
@@ -119,7 +119,7 @@ impl Waits {
     }
 
     /// The usual waits of this group. `None` without recent answers.
-    pub(super) fn usual(&self) -> Option<Usual> {
+    pub(super) fn baseline(&self) -> Option<Baseline> {
         let mut waits = self.current.waits;
         waits.add(&self.previous.waits);
         let median = waits.quantile(0.5)?;
@@ -129,7 +129,7 @@ impl Waits {
         let open = self.last_answer.zip(oldest);
         let open = open.map(|(answer, oldest)| answer.saturating_duration_since(oldest));
         let answered = self.current.longest.max(self.previous.longest);
-        Some(Usual {
+        Some(Baseline {
             answers: waits.calls(),
             median,
             longest: answered,
@@ -139,13 +139,17 @@ impl Waits {
 
     /// Returns the calls that still wait and hang, each of them once. `of_service` is what is usual
     /// for the service now, if it has recent answers.
-    pub(super) fn take_hanging(&mut self, of_service: Option<Usual>, now: Instant) -> Vec<Waiting> {
+    pub(super) fn take_hanging(
+        &mut self,
+        of_service: Option<Baseline>,
+        now: Instant,
+    ) -> Vec<Waiting> {
         self.of_service = of_service.or(self.of_service);
-        let longest = self
-            .of_service
-            .map_or(LONG_POLL, |usual| usual.longest.max(usual.long_poll));
-        let patience = PATIENCE_MIN.max(longest * FAR);
-        let hangs = |call: &mut Waiting| now.saturating_duration_since(call.started) >= patience;
+        let longest = self.of_service.map_or(LONG_POLL, |baseline| {
+            baseline.longest.max(baseline.long_poll)
+        });
+        let time_limit = HANG_LIMIT_MIN.max(longest * FAR);
+        let hangs = |call: &mut Waiting| now.saturating_duration_since(call.started) >= time_limit;
         let calls = self.waiting.iter_mut();
         calls.filter_map(|(_, call)| call.take_if(hangs)).collect()
     }

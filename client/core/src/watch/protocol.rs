@@ -34,7 +34,7 @@ const OUTBOX_MAX: usize = 4 * SUBSCRIPTIONS_MAX;
 const STREAM_AGE_MAX: Duration = Duration::from_secs(20 * 60);
 
 /// How long to use a replica without a leader before the other replicas are tried again.
-const STALE_PATIENCE: Duration = Duration::from_secs(5);
+const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum time for which views of an earlier registry stay in use. The new registry sets it.
 const KEEP_VIEWS_MAX: Duration = Duration::from_secs(10);
@@ -240,8 +240,8 @@ impl WatchProtocol {
         } else if !self.accepted.stale {
             return Err(DisconnectReason::Stale);
         } else if self.leave_stale_at.is_none() {
-            let patience = STALE_PATIENCE.mul_f64(rng.random_range(1.0..=2.0));
-            self.leave_stale_at = Some(now + patience);
+            let time_limit = STALE_TIMEOUT.mul_f64(rng.random_range(1.0..=2.0));
+            self.leave_stale_at = Some(now + time_limit);
         }
         match response.kind {
             Some(Response::Welcome(welcome)) => {

@@ -36,7 +36,7 @@ def guide(run):
     moved.start({})
     calls = moved.from_now()
     follow_guide("Point the Service at the gateway")
-    figures = calls.require_no_failure()
+    numbers = calls.require_no_failure()
     moved.stop()
     run.cart_traffic = Traffic(CALLERS, RATE)
     run.cart_traffic.start({})
@@ -45,7 +45,7 @@ def guide(run):
     cart.await_end(run, "Degraded", "two")
     for text in ["Step 1 of 2", "Step 2 of 2", "Shipped:"]:
         cart.await_event(text)
-    return f"{figures}; " + "; ".join(event for event in cart.events() if event.startswith(("Shipped", "RolledBack")))
+    return f"{numbers}; " + "; ".join(event for event in cart.events() if event.startswith(("Shipped", "RolledBack")))
 
 
 def hosts_and_update(run):

@@ -43,13 +43,13 @@ def canary(run):
     run.cleanup.callback(trimtab, "switch catalog v1 --wait")
     trimtab("canary catalog v2 --share 20% --wait")
     shares = run.traffic.after_ack().shares("v2", CANARY_CALLS)
-    figures = ", ".join(f"{share:.1f}% by {name}" for name, share in shares.items())
-    require(all(17 <= share <= 23 for share in shares.values()), f"the canary got {figures}")
+    numbers = ", ".join(f"{share:.1f}% by {name}" for name, share in shares.items())
+    require(all(17 <= share <= 23 for share in shares.values()), f"the canary got {numbers}")
     trimtab("switch catalog v2 --wait")
     run.traffic.after_ack().require_only("v2")
     trimtab("rollback catalog --wait")
     run.traffic.after_ack().require_only("v1")
-    return f"v2 was dark; as canary it got {figures} of {CANARY_CALLS:,} calls each; 100% after switch, 0% after rollback"
+    return f"v2 was dark; as canary it got {numbers} of {CANARY_CALLS:,} calls each; 100% after switch, 0% after rollback"
 
 
 def teardown(run):

@@ -13,7 +13,7 @@ PYTHON = ROOT / "target/clients/python/bin/python"
 RATE = 50
 CALLERS = {
     "crate": ["trimtab", "demo", "caller", "catalog", "--rate", str(RATE)],
-    "grpcio": [PYTHON, ROOT / "cli/tests/stock/callers/caller.py", "xds:///catalog", str(RATE)],
+    "grpcio": [PYTHON, ROOT / "cli/tests/interop/callers/caller.py", "xds:///catalog", str(RATE)],
 }
 
 
@@ -100,16 +100,16 @@ class Period:
             require(not count, f"{release} has answered {count} calls of {name}")
 
     def require_no_failure(self):
-        """Returns the figures. Only the answers of a bad release may be errors."""
+        """Returns the numbers. Only the answers of a bad release may be errors."""
         self.await_calls(self.traffic.rate)
-        figures, errors = [], []
+        numbers, errors = [], []
         for name, calls in self.calls().items():
             failed = [call for call in calls if call["error"] and not is_bad(call["release"])]
-            figures.append(f"{name} {len(failed)} of {len(calls):,}")
+            numbers.append(f"{name} {len(failed)} of {len(calls):,}")
             errors += [
                 f"{name} at {time.strftime('%T', time.localtime(call['began']))}: {call['error']}"
                 for call in failed[:1]
             ]
-        summary = f"failed calls: {', '.join(figures)}"
+        summary = f"failed calls: {', '.join(numbers)}"
         require(not errors, f"{summary} ({'; '.join(errors)})")
         return summary

@@ -212,7 +212,7 @@ fn deployment_keeps_its_calls_until_all_pods_of_the_rollout_are_ready() {
 }
 
 #[test]
-fn switch_by_hand_is_finished_later_unless_there_is_a_doubt() {
+fn switch_by_hand_is_finished_later_unless_there_is_a_reason_to_wait() {
     let mut case = at(100);
     case.expect(None, &["NotJudged"]);
     case.service.route_age = TEARDOWN_AFTER;

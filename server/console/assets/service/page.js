@@ -71,7 +71,7 @@ function head(service, status) {
   const totals = status?.totals;
   return h('div.page-head', {},
     h('div.titled', {}, h('h1', {}, service), status && healthBadge(status), links({ service })),
-    totals && facts('figures.large', [
+    totals && facts('numbers.large', [
       ['Calls', rate(totals.calls, status.window_ms)],
       ['Failed', percent(ratio(totals.errors, totals.calls))],
       ['Ready', `${count(totals.ready)}/${count(totals.instances)}`],

@@ -47,7 +47,7 @@ function cause({ alarms }, { name, statuses: [first] }) {
 }
 
 /**
- * These calls are in the figures of the group, but not in its share.
+ * These calls are in the numbers of the group, but not in its share.
  * @type {(status: DescribeResponse, group: GroupStatus) => Child}
  */
 function directCalls({ route, window_ms }, { name, direct_calls: calls }) {
@@ -117,7 +117,7 @@ function row(status, group, isNewest) {
       ['Intended', shareBar(intended, share(intended))],
       ['Observed', shareBar(observed ?? 0, observed === null ? NOTHING : percent(observed / WHOLE))],
     ]),
-    facts('figures', [
+    facts('numbers', [
       ['Ready', h('span', { class: group.is_lost && 'over' }, `${count(group.ready)}/${count(group.instances)}`)],
       ['Calls', rate(group.calls, status.window_ms)],
       ['Failed', h('span', { class: hasAlarm && 'over' }, percent(ratio(group.errors, group.calls)))],

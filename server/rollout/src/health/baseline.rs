@@ -50,9 +50,9 @@ impl Baseline {
         let newest_latency = newest.mean_latency().unwrap_or(0.0);
         Self {
             failed: outage
-                .filter(|_| outage > failed.map(|usual| failures.above(usual)))
+                .filter(|_| outage > failed.map(|baseline| failures.above(baseline)))
                 .or(failed),
-            latency: latency.map(|usual| 1e3 * usual.max(newest_latency)),
+            latency: latency.map(|baseline| 1e3 * baseline.max(newest_latency)),
             ..Self::default()
         }
     }
@@ -78,8 +78,11 @@ impl Baseline {
 
     /// Takes the failure rate of the last minutes, if the baseline was that of an outage.
     pub(super) fn forget_outage(&mut self, minutes: Tally, threshold: Threshold) {
-        if let Some((usual, now)) = self.failed.zip(minutes.mean())
-            && clearly_exceeds(usual * minutes.calls, threshold.above(now) * minutes.calls)
+        if let Some((baseline, now)) = self.failed.zip(minutes.mean())
+            && clearly_exceeds(
+                baseline * minutes.calls,
+                threshold.above(now) * minutes.calls,
+            )
         {
             self.failed = Some(now);
         }
@@ -90,10 +93,10 @@ impl Baseline {
     /// were slower than the baseline, as a few long exports make them, they are scaled down to it.
     pub(super) fn latency_of(&self, table: &Table, settings: &Settings) -> Tally {
         let first = self.mix_latency();
-        let usual = first.map(|first| first.min(self.latency.unwrap_or(first)));
+        let baseline = first.map(|first| first.min(self.latency.unwrap_or(first)));
         let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
         let weighted = methods.filter_map(|(method, latency)| {
-            let weight = self.mix.get(method)?.mean()? / usual?;
+            let weight = self.mix.get(method)?.mean()? / baseline?;
             Some(Tally::new(latency.total, weight * latency.calls))
         });
         weighted.sum()

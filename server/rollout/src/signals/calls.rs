@@ -5,7 +5,7 @@ use trimtab_proto::v1::MetricUnit;
 use trimtab_registry::rollout::{IfNoData, SAFE_SHARE_MAX};
 
 use super::Comparison;
-use crate::assessment::{Assessment, Context, Standing, metric};
+use crate::assessment::{Assessment, Classification, Context, metric};
 use crate::interval::{Interval, Origin};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
@@ -52,9 +52,9 @@ impl Comparison for Calls {
         let mut assessment = match suspicion {
             _ if context.ready.canary.is_empty() => {
                 let message = format!("{} has no ready instance", context.name());
-                Assessment::new(Standing::Inconclusive, message)
+                Assessment::new(Classification::Inconclusive, message)
             }
-            Some(message) => Assessment::new(Standing::Suspected, message),
+            Some(message) => Assessment::new(Classification::Suspected, message),
             None => silence(context)
                 .or_else(|| too_few(context))
                 .unwrap_or_default(),
@@ -129,18 +129,18 @@ fn silence(context: &Context<'_>) -> Option<Assessment> {
     if clock.silent == 0 {
         return None;
     }
-    if clock.usual_calls > 0.0 {
+    if clock.baseline_calls > 0.0 {
         let message = format!(
             "callers reported {} calls to {service} in the last {}, where {:.0} are usual",
             clock.silent_calls,
             describe_time(plan, clock.silent),
-            (clock.usual_calls * f64::from(clock.silent)).ceil(),
+            (clock.baseline_calls * f64::from(clock.silent)).ceil(),
         );
-        return Some(Assessment::new(Standing::TooFewCalls, message));
+        return Some(Assessment::new(Classification::TooFewCalls, message));
     }
     let message = format!("no call to {service} was reported");
     if plan.if_no_data == IfNoData::Continue {
-        return Some(Assessment::new(Standing::NotJudged, message));
+        return Some(Assessment::new(Classification::NotJudged, message));
     }
     let message = format!(
         "{message}. Send calls through the client crate, gRPC or Envoy{}. For a service without \
@@ -151,12 +151,12 @@ fn silence(context: &Context<'_>) -> Option<Assessment> {
             .advice_for_calls(&context.metrics.control)
     );
     // A service that has never had a call is held after five minutes, because no wait will help.
-    let standing = if clock.silent > LONG_WINDOW - SETTLING {
-        Standing::Suspected
+    let classification = if clock.silent > LONG_WINDOW - SETTLING {
+        Classification::Suspected
     } else {
-        Standing::TooFewCalls
+        Classification::TooFewCalls
     };
-    Some(Assessment::new(standing, message))
+    Some(Assessment::new(classification, message))
 }
 
 /// After five times its time, or five minutes, a step passes with fewer calls. But a canary that
@@ -175,7 +175,7 @@ fn too_few(context: &Context<'_>) -> Option<Assessment> {
             "{} had {calls} calls in this step, and needs {needed}",
             context.name()
         );
-        let mut assessment = Assessment::new(Standing::TooFewCalls, message);
+        let mut assessment = Assessment::new(Classification::TooFewCalls, message);
         if let Some(problem) = &context.metrics.canary.problem {
             assessment.remark(&format!("the metrics of {problem}"));
         }

@@ -21,7 +21,7 @@ use trimtab_load::window::Window;
 use self::bake::Bake;
 use super::count::{Count, Totals};
 use super::{Comparison, EVIDENCE_THRESHOLD};
-use crate::assessment::{Assessment, Context, Standing, with_one_point};
+use crate::assessment::{Assessment, Classification, Context, with_one_point};
 use crate::interval::{Interval, faults_of};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
@@ -80,7 +80,7 @@ impl Comparison for Counts {
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         if context.is_after_step_back() {
             let message = "calls from before the step back may still end";
-            return Assessment::new(Standing::NotJudged, message);
+            return Assessment::new(Classification::NotJudged, message);
         }
         let before = self.evidence(context).0;
         if interval.calls() > 0 {
@@ -228,7 +228,7 @@ impl Counts {
 
     fn worse(&self, context: &Context<'_>, method: Option<&str>) -> Assessment {
         let method = method.or_else(|| self.main_method());
-        let mut assessment = self.describe(context, Standing::WorseCount, method);
+        let mut assessment = self.describe(context, Classification::WorseCount, method);
         if context.step.index > 0 && !self.state.all.step.is_worse() && method.is_none() {
             assessment.remark("the proof also has the calls of earlier steps");
         }
@@ -255,19 +255,19 @@ impl Counts {
     fn not_worse(&self, context: &Context<'_>) -> Assessment {
         let step = &self.state.all.step;
         let mut assessment = if let Some(message) = self.faulty_instance(context) {
-            Assessment::new(Standing::Suspected, message)
+            Assessment::new(Classification::Suspected, message)
         } else if self.minute().is_clearly_beyond() {
-            return self.describe(context, Standing::Inconclusive, self.main_method());
+            return self.describe(context, Classification::Inconclusive, self.main_method());
         } else if let Some(missing) = self.missing_for_bake(context) {
             missing
         } else if step.canary.all.calls == 0.0 {
             let message = format!("no call to {} was reported", context.name());
-            Assessment::new(Standing::NotJudged, message)
+            Assessment::new(Classification::NotJudged, message)
         } else {
             Assessment::default()
         };
         let metric = step.metric(self.fault.noun());
-        if metric.is_beyond && assessment.standing == Standing::Passes {
+        if metric.is_beyond && assessment.classification == Classification::Passes {
             let worst = step.canary.worst();
             let worst = worst.filter(|part| step.canary.without(*part).mean() <= metric.threshold);
             assessment.remark(&match worst {

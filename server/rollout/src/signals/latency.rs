@@ -18,7 +18,7 @@ use self::tail::Tails;
 use super::Comparison;
 use super::means::Verdict;
 use super::series::{Compared, Measured, Observation, Rule, Scope, Series};
-use crate::assessment::{Assessment, Context, Standing, format_value};
+use crate::assessment::{Assessment, Classification, Context, format_value};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
 use crate::sides::Sides;
@@ -82,7 +82,7 @@ impl Comparison for Latency {
         let outlier = self.slow_instance(context);
         self.leave_out_worst_instance(&mut compared, outlier.clone());
         // Methods and percentiles are not known for each instance.
-        detail.caveat = outlier.map(|outlier| (Standing::Inconclusive, outlier));
+        detail.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
         let mut all = vec![compared];
         if self.settings.ignored_methods.is_empty() {
             let means = || self.step.all.kindest(context, &mean).values(0..u32::MAX);
@@ -173,7 +173,7 @@ impl Latency {
     /// One instance is not the release. So the mean is at most inconclusive if it would be within
     /// its threshold without the slowest instance.
     fn leave_out_worst_instance(&self, mean: &mut Compared, outlier: Option<String>) {
-        if mean.standing < Standing::Inconclusive {
+        if mean.classification < Classification::Inconclusive {
             return;
         }
         let instances: Breakdown = self.step.instances.iter().sum();
@@ -184,8 +184,8 @@ impl Latency {
             mean.metric.control(),
         )) {
             let otherwise = || "it is within the threshold without its slowest instance".to_owned();
-            (mean.standing, mean.remark) = (
-                Standing::Inconclusive,
+            (mean.classification, mean.remark) = (
+                Classification::Inconclusive,
                 Some(outlier.unwrap_or_else(otherwise)),
             );
         }
@@ -231,7 +231,7 @@ impl Latency {
         let rule = Rule {
             name: "estimated mean".to_owned(),
             subject: "estimated mean latency".to_owned(),
-            caveat: Some((Standing::Inconclusive, caveat.to_owned())),
+            caveat: Some((Classification::Inconclusive, caveat.to_owned())),
             ..detail
         };
         let estimate = self.step.estimate.compare(context, &rule);

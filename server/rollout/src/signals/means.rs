@@ -8,7 +8,7 @@ use trimtab_load::methods::METHODS_MAX;
 
 use super::Comparison;
 use super::series::{Compared, Rule, Scope, Series};
-use crate::assessment::{Assessment, Context, Standing, format_value};
+use crate::assessment::{Assessment, Classification, Context, format_value};
 use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::sides::Sides;
@@ -125,19 +125,19 @@ impl Verdict {
                 &compared.rule.subject,
                 unsettled.contains(&compared.rule.subject),
             );
-            let is_excused = matches!(compared.rule.caveat, Some((Standing::Passes, _)));
-            if !compared.metric.is_beyond && compared.has_enough || is_excused {
+            let is_tolerated = matches!(compared.rule.caveat, Some((Classification::Passes, _)));
+            if !compared.metric.is_beyond && compared.has_enough || is_tolerated {
                 unsettled.retain(|other| other != subject);
-            } else if is_known && compared.standing < Standing::Inconclusive {
-                (compared.standing, compared.remark) = (Standing::Inconclusive, None);
+            } else if is_known && compared.classification < Classification::Inconclusive {
+                (compared.classification, compared.remark) = (Classification::Inconclusive, None);
             } else if !is_known
-                && compared.standing >= Standing::Inconclusive
+                && compared.classification >= Classification::Inconclusive
                 && context.is_time_over()
             {
                 unsettled.extend((unsettled.len() < METHODS_MAX).then(|| subject.clone()));
             }
         }
-        all.sort_by_key(|compared| Reverse(compared.standing));
+        all.sort_by_key(|compared| Reverse(compared.classification));
         let obstacle = obstacle.or_else(|| {
             let reason = "both releases need successful calls in 10 intervals of this step";
             (!all.iter().any(|compared| compared.has_enough)).then(|| reason.to_owned())
@@ -147,7 +147,7 @@ impl Verdict {
                 .all(|compared| compared.rule.subject != **subject)
         };
         let mut assessment = match (all.first(), unsettled.iter().find(is_missing), obstacle) {
-            (Some(first), ..) if first.standing > Standing::NotJudged => {
+            (Some(first), ..) if first.classification > Classification::NotJudged => {
                 self.describe(context, first)
             }
             (_, Some(subject), obstacle) => {
@@ -155,23 +155,24 @@ impl Verdict {
                     "the {subject} of {} was beyond its threshold, and cannot be compared now",
                     context.name()
                 );
-                let mut assessment = Assessment::new(Standing::Inconclusive, message);
+                let mut assessment = Assessment::new(Classification::Inconclusive, message);
                 assessment.remark(&obstacle.unwrap_or_default());
                 assessment
             }
-            (_, _, Some(obstacle)) => Assessment::new(Standing::NotJudged, obstacle),
-            (first, _, None) => {
-                Assessment::new(first.map_or(Standing::Passes, |first| first.standing), "")
-            }
+            (_, _, Some(obstacle)) => Assessment::new(Classification::NotJudged, obstacle),
+            (first, _, None) => Assessment::new(
+                first.map_or(Classification::Passes, |first| first.classification),
+                "",
+            ),
         };
         // Among 20 methods, some are always beyond their threshold by chance.
         let (methods, others): (Vec<_>, Vec<_>) = all
             .iter()
             .partition(|each| each.rule.scope == Scope::Method);
-        if assessment.standing <= Standing::NotJudged {
+        if assessment.classification <= Classification::NotJudged {
             for compared in &others {
                 if let Some(remark) = &compared.remark {
-                    let beyond = if compared.standing == Standing::NotJudged {
+                    let beyond = if compared.classification == Classification::NotJudged {
                         "is not judged, because"
                     } else if compared.metric.is_beyond {
                         "is beyond its threshold, but"
@@ -182,12 +183,12 @@ impl Verdict {
                 }
             }
         }
-        if assessment.standing == Standing::Passes {
+        if assessment.classification == Classification::Passes {
             assessment.remark(&rare_methods(&methods));
         }
         let shown = all.iter().enumerate().filter(|(index, compared)| {
             compared.rule.scope != Scope::Method
-                || compared.standing > Standing::NotJudged && *index < METHODS_SHOWN
+                || compared.classification > Classification::NotJudged && *index < METHODS_SHOWN
         });
         assessment.metrics = shown.map(|(_, compared)| compared.metric.clone()).collect();
         assessment
@@ -203,7 +204,7 @@ impl Verdict {
             context.name(),
             context.canary.control_names(),
         );
-        let mut assessment = Assessment::new(compared.standing, message);
+        let mut assessment = Assessment::new(compared.classification, message);
         let option = match rule.scope {
             Scope::Method => format!("--ignore '{}:{}'", self.signal, rule.name),
             _ => format!(
@@ -213,7 +214,7 @@ impl Verdict {
         };
         assessment.remark(&match &compared.remark {
             Some(remark) => remark.clone(),
-            None if compared.standing < Standing::WorseMean => {
+            None if compared.classification < Classification::WorseMean => {
                 "more calls must show whether that is chance".to_owned()
             }
             None => format!("if that is intended, start the rollout with {option}"),

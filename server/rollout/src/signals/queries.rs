@@ -10,7 +10,7 @@ use trimtab_proto::v1::MetricUnit;
 use super::Comparison;
 use super::means::{Decides, Means, Observed};
 use super::series::Rule;
-use crate::assessment::{Assessment, Context, Standing};
+use crate::assessment::{Assessment, Classification, Context};
 use crate::interval::Interval;
 use crate::queries::Problem;
 use crate::settings::Settings;
@@ -63,9 +63,9 @@ impl Comparison for Queries {
         let mut names = context.rollout.plan.queries.iter();
         let obstacle = names.find_map(|name| Some((name, self.obstacle(context, name)?)));
         if let Some((name, obstacle)) =
-            obstacle.filter(|_| assessment.standing < Standing::WorseMean)
+            obstacle.filter(|_| assessment.classification < Classification::WorseMean)
         {
-            assessment.standing = Standing::Inconclusive;
+            assessment.classification = Classification::Inconclusive;
             assessment.message = format!("the query `{name}` {obstacle}");
         }
         assessment

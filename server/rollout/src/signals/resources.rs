@@ -8,7 +8,7 @@ use trimtab_proto::v1::MetricUnit;
 
 use super::means::Observed;
 use super::series::{Rule, Scope};
-use crate::assessment::{Context, Standing};
+use crate::assessment::{Classification, Context};
 use crate::interval::Interval;
 use crate::metrics::release::Release;
 use crate::settings::Settings;
@@ -42,7 +42,10 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
             "each instance of the canary has {load:.1} times the calls of one of the control"
         ));
     } else if releases.canary.is_compiling() {
-        rule.caveat = Some((Standing::NotJudged, "its JVM still compiles".to_owned()));
+        rule.caveat = Some((
+            Classification::NotJudged,
+            "its JVM still compiles".to_owned(),
+        ));
     }
     Ok(vec![observe(rule, releases, |release| {
         Tally::new(
@@ -100,10 +103,10 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
             rule.ages = 1;
             let level = levels.canary;
             if level.now - level.first <= rise {
-                rule.caveat = Some((Standing::Passes, "it does not rise".to_owned()));
+                rule.caveat = Some((Classification::Passes, "it does not rise".to_owned()));
             } else if level.now - level.recent <= rise / 4.0 {
                 rule.caveat = Some((
-                    Standing::Inconclusive,
+                    Classification::Inconclusive,
                     "it may have stopped rising".to_owned(),
                 ));
             }
@@ -135,7 +138,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
             } if !counter.must_not_fall => "only the control has that counter",
             _ => return observed,
         };
-        observed.rule.caveat = Some((Standing::NotJudged, missing.to_owned()));
+        observed.rule.caveat = Some((Classification::NotJudged, missing.to_owned()));
         observed
     });
     Ok(observed.collect())

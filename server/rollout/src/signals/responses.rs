@@ -17,7 +17,7 @@ use trimtab_proto::calls::method::OTHER;
 
 use super::count::Count;
 use super::{Comparison, EVIDENCE_THRESHOLD};
-use crate::assessment::{Assessment, Context, Standing};
+use crate::assessment::{Assessment, Classification, Context};
 use crate::interval::{Interval, Sample};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
@@ -116,11 +116,11 @@ impl Comparison for Responses {
         let worse = (ranked.first().filter(|_| evidence >= EVIDENCE_THRESHOLD))
             .or_else(|| find(&|count| count.is_rare_and_worse(context)));
         let assessment = if let Some(worse) = worse {
-            self.describe_loss(context, Standing::WorseCount, *worse)
+            self.describe_loss(context, Classification::WorseCount, *worse)
         } else if let Some(message) = self.faulty_instance(context) {
-            Assessment::new(Standing::Suspected, message)
+            Assessment::new(Classification::Suspected, message)
         } else if let Some(unclear) = find(&|count| count.step.is_clearly_beyond()) {
-            self.describe_loss(context, Standing::Inconclusive, *unclear)
+            self.describe_loss(context, Classification::Inconclusive, *unclear)
         } else {
             self.describe_samples(context)
         };

@@ -10,7 +10,7 @@ use trimtab_registry::name::InstanceId;
 use trimtab_registry::rollout::Restart;
 
 use super::{Comparison, EVIDENCE_THRESHOLD};
-use crate::assessment::{Assessment, Context, Standing, metric};
+use crate::assessment::{Assessment, Classification, Context, metric};
 use crate::interval::Interval;
 use crate::sides::{Side, Sides};
 use crate::step::{self, LONG_WINDOW, Phase};
@@ -79,18 +79,18 @@ impl Comparison for Restarts {
         let likelihood_ratio =
             RATIO.powi(counted) / (RATIO * part + 1.0 - part).powi(counted + events(&control));
         let evidence = likelihood_ratio * self.weight / context.rollout.canaries.len() as f64;
-        let standing = match are_too_many {
-            _ if evidence >= EVIDENCE_THRESHOLD => Standing::WorseCount,
-            false => Standing::Passes,
+        let classification = match are_too_many {
+            _ if evidence >= EVIDENCE_THRESHOLD => Classification::WorseCount,
+            false => Classification::Passes,
             // A shipped release needs no proof, because it only steps back.
-            true if context.step.phase == Phase::Shipped => Standing::WorseCount,
-            true if is_one_instance => Standing::Suspected,
-            true => Standing::Inconclusive,
+            true if context.step.phase == Phase::Shipped => Classification::WorseCount,
+            true if is_one_instance => Classification::Suspected,
+            true => Classification::Inconclusive,
         };
         Assessment {
             metrics,
             evidence,
-            ..Assessment::new(standing, describe(context, &canary, control.len()))
+            ..Assessment::new(classification, describe(context, &canary, control.len()))
         }
     }
 }

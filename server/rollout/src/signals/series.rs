@@ -9,7 +9,7 @@ use std::ops::Range;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit};
 
-use crate::assessment::{Context, Standing, metric};
+use crate::assessment::{Classification, Context, metric};
 use crate::sides::{Side, Sides};
 use crate::statistics::sign_test;
 use crate::statistics::tally::{Breakdown, Part, Tally, describe_part};
@@ -37,8 +37,8 @@ pub(super) struct Rule {
     pub(super) ages: u32,
     /// It is added to the threshold.
     pub(super) allowance: f64,
-    /// The highest standing that the mean can have now, and the reason.
-    pub(super) caveat: Option<(Standing, String)>,
+    /// The highest classification that the mean can have now, and the reason.
+    pub(super) caveat: Option<(Classification, String)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -55,10 +55,10 @@ pub(super) enum Scope {
 pub(super) struct Compared {
     pub(super) rule: Rule,
     pub(super) metric: Metric,
-    pub(super) standing: Standing,
+    pub(super) classification: Classification,
     /// Whether the window has enough observations to show a difference.
     pub(super) has_enough: bool,
-    /// Why the standing is not what the values suggest.
+    /// Why the classification is not what the values suggest.
     pub(super) remark: Option<String>,
 }
 
@@ -138,25 +138,25 @@ impl Rule {
                 observations.map(|each| self.higher_is_worse(each)),
             ))
         });
-        let (mut standing, remark) = match chance {
-            None => (Standing::Passes, None),
+        let (mut classification, remark) = match chance {
+            None => (Classification::Passes, None),
             Some(chance) if chance < worse && self.lasts(context, measured) => {
-                (Standing::LastingWorseMean, None)
+                (Classification::LastingWorseMean, None)
             }
-            Some(chance) if chance < worse => (Standing::WorseMean, None),
-            Some(chance) if chance < inconclusive => (Standing::Inconclusive, None),
+            Some(chance) if chance < worse => (Classification::WorseMean, None),
+            Some(chance) if chance < inconclusive => (Classification::Inconclusive, None),
             Some(_) if !has_enough && self.scope == Scope::AllCalls => {
-                (Standing::TooFewCalls, None)
+                (Classification::TooFewCalls, None)
             }
-            Some(_) => (Standing::Passes, Some("chance can explain that")),
+            Some(_) => (Classification::Passes, Some("chance can explain that")),
         };
         let mut remark = remark.map(str::to_owned);
         if let Some((highest, reason)) = self.caveat.as_ref().filter(|(highest, _)| {
             // Two zeros do not pass if the series may not exist at all.
-            let has_no_data = values == Sides::default() && *highest == Standing::NotJudged;
-            is_beyond && standing >= *highest || has_no_data
+            let has_no_data = values == Sides::default() && *highest == Classification::NotJudged;
+            is_beyond && classification >= *highest || has_no_data
         }) {
-            (standing, remark) = (*highest, Some(reason.clone()));
+            (classification, remark) = (*highest, Some(reason.clone()));
         }
         let metric = Metric {
             is_beyond,
@@ -165,7 +165,7 @@ impl Rule {
         Some(Compared {
             rule: self.clone(),
             metric,
-            standing,
+            classification,
             has_enough,
             remark,
         })

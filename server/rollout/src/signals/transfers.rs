@@ -12,7 +12,7 @@ use super::LATENCY;
 use super::means::Observed;
 use super::options::settings_of;
 use super::series::{Rule, Scope};
-use crate::assessment::{Context, Standing};
+use crate::assessment::{Classification, Context};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
 use crate::sides::Sides;
@@ -80,7 +80,7 @@ pub(super) fn size(
             must_not_fall: true,
             scope: Scope::Method,
             caveat: is_compressed(method)
-                .then(|| (Standing::Passes, "it is compressed now".to_owned())),
+                .then(|| (Classification::Passes, "it is compressed now".to_owned())),
             ..Rule::new(
                 method,
                 &format!("mean response size for `{method}`"),

@@ -23,7 +23,7 @@ pub(super) struct ControlRate {
 
 impl ControlRate {
     /// `None` before the first call.
-    pub(super) fn usual(&self) -> Option<f64> {
+    pub(super) fn baseline(&self) -> Option<f64> {
         self.recent.mean()
     }
 
@@ -46,7 +46,7 @@ impl ControlRate {
     pub(super) fn forget_outage(&mut self, interval: Tally) {
         let since = std::mem::take(&mut self.recovered) + interval;
         let intervals = std::mem::take(&mut self.recovered_intervals) + 1;
-        let (rate, limit) = (self.usual().unwrap_or(0.0), outage_rate(since));
+        let (rate, limit) = (self.baseline().unwrap_or(0.0), outage_rate(since));
         let has_ended =
             intervals >= MINUTE && clearly_exceeds(rate * since.calls, limit * since.calls);
         if has_ended {
@@ -59,16 +59,16 @@ impl ControlRate {
     /// The rate of one interval if it is beyond chance, because an outage also hits the canary.
     /// Otherwise the usual rate.
     pub(super) fn during(&self, interval: Tally) -> Option<f64> {
-        let expected = self.usual()? * interval.calls;
+        let expected = self.baseline()? * interval.calls;
         if interval.total > expected + 2.0 * (expected + 1.0).sqrt() {
             interval.mean()
         } else {
-            self.usual()
+            self.baseline()
         }
     }
 }
 
 /// The rate above which a service with these usual calls has an outage.
-fn outage_rate(usual: Tally) -> f64 {
-    2.0 * usual.mean().unwrap_or(0.0) + 0.01
+fn outage_rate(baseline: Tally) -> f64 {
+    2.0 * baseline.mean().unwrap_or(0.0) + 0.01
 }

@@ -63,7 +63,7 @@ struct Wealth {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tolerance {
     /// The control's recent rate of faults.
-    pub(crate) usual: f64,
+    pub(crate) baseline: f64,
     /// The highest rate of the canary that is within the threshold in this interval.
     pub(crate) rate: f64,
     /// Below 1 during an outage of the control.
@@ -123,7 +123,7 @@ impl SequentialTest {
             self.keep_worst(PARTS_MAX);
         }
         Some(Tolerance {
-            usual: self.control.usual()?,
+            baseline: self.control.baseline()?,
             // If the control fails most calls, no canary can be proven worse. One that fails all
             // calls must still not pass.
             rate: rate.min(now.midpoint(1.0)),

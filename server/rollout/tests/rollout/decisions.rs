@@ -26,7 +26,7 @@ fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
 #[test]
 fn failing_release_is_rolled_back_early() {
     for (calls_per_second, fails, seconds_max) in [
-        // The first 30 failures are excused as a cold start.
+        // The first 30 failures are tolerated as a cold start.
         (100.0, 1.0, 60),
         (100.0, 0.02, 240),
         (40.0, 0.03, 300),

@@ -79,7 +79,7 @@ fn failing_release_is_rolled_back_while_the_leader_changes_every_20_seconds() {
 }
 
 #[test]
-fn first_failures_of_new_instances_are_excused_and_named() {
+fn first_failures_of_new_instances_are_tolerated_and_named() {
     let mut world = with(Release {
         cold_failures: 3.0,
         ..HEALTHY

@@ -55,7 +55,11 @@ impl AlarmKey {
 
 impl AlarmTracker {
     /// Takes all current alarms, and returns those that have changed.
-    pub(crate) fn update<'a>(&mut self, now_ms: u64, alarms: impl IntoIterator<Item = &'a Alarm>) -> Vec<(Change, Alarm)> {
+    pub(crate) fn update<'a>(
+        &mut self,
+        now_ms: u64,
+        alarms: impl IntoIterator<Item = &'a Alarm>,
+    ) -> Vec<(Change, Alarm)> {
         let since_ms = self.raised.is_some().then_some(now_ms);
         let mut before = self.raised.take().unwrap_or_default();
         let raised = self.raised.insert(BTreeMap::new());
@@ -63,12 +67,22 @@ impl AlarmTracker {
         for alarm in alarms {
             raised.entry(AlarmKey::of(alarm)).or_insert_with_key(|key| {
                 before.remove(key).unwrap_or_else(|| {
-                    changes.push((since_ms.map_or(Change::Found, |_| Change::Began), alarm.clone()));
-                    Raised { since_ms, alarm: alarm.clone() }
+                    changes.push((
+                        since_ms.map_or(Change::Found, |_| Change::Began),
+                        alarm.clone(),
+                    ));
+                    Raised {
+                        since_ms,
+                        alarm: alarm.clone(),
+                    }
                 })
             });
         }
-        changes.extend(before.into_values().map(|ended| (Change::Ended, ended.alarm)));
+        changes.extend(
+            before
+                .into_values()
+                .map(|ended| (Change::Ended, ended.alarm)),
+        );
         changes
     }
 
@@ -86,7 +100,11 @@ mod tests {
     use super::*;
 
     fn alarm(group: &str, message: &str) -> Alarm {
-        Alarm { group: group.to_owned(), message: message.to_owned(), ..Alarm::default() }
+        Alarm {
+            group: group.to_owned(),
+            message: message.to_owned(),
+            ..Alarm::default()
+        }
     }
 
     #[test]
@@ -94,17 +112,26 @@ mod tests {
         let mut tracker = AlarmTracker::default();
         let (v1, v2) = (alarm("v1", "fails 5%"), alarm("v2", "fails 6%"));
         assert_eq!(tracker.update(1_000, [&v1]), [(Change::Found, v1.clone())]);
-        assert_eq!(tracker.update(2_000, [&v1, &v2]), [(Change::Began, v2.clone())]);
+        assert_eq!(
+            tracker.update(2_000, [&v1, &v2]),
+            [(Change::Began, v2.clone())]
+        );
         let mut both = [alarm("v1", "fails 7%"), alarm("v2", "fails 7%")];
         assert_eq!(tracker.update(3_000, &both), []);
         tracker.add_start_times(&mut both);
-        assert_eq!(both.map(|alarm| alarm.since), [None, Some(convert::timestamp(2_000))]);
+        assert_eq!(
+            both.map(|alarm| alarm.since),
+            [None, Some(convert::timestamp(2_000))]
+        );
         assert_eq!(tracker.update(4_000, [&v1]), [(Change::Ended, v2)]);
     }
 
     #[test]
     fn outage_continues_when_its_alarm_names_another_group() {
-        let outage = |group| Alarm { severity: Severity::Critical.into(), ..alarm(group, "all calls fail") };
+        let outage = |group| Alarm {
+            severity: Severity::Critical.into(),
+            ..alarm(group, "all calls fail")
+        };
         let mut tracker = AlarmTracker::default();
         tracker.update(1_000, [&outage("v1")]);
         assert_eq!(tracker.update(2_000, [&outage("v2")]), []);

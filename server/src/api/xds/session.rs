@@ -211,7 +211,7 @@ impl Session {
             let name = self.client.own_id(&client.name);
             let host = self.client.address.ip().to_canonical();
             let callers = &self.shared.callers;
-            let connection = callers.connect_stock(id, name, kind, host);
+            let connection = callers.connect_xds(id, name, kind, host);
             callers.set_details(
                 connection,
                 &client.zone,

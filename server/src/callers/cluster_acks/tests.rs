@@ -98,26 +98,29 @@ fn callers_of_a_replica_unknown_here_are_waited_for() {
     };
     cluster.add_answer(2, answer);
     let acks = cluster.acks(&[catalog()], 9);
-    assert!(acks.doubts[0].contains("replica 3 was just added"));
+    assert!(acks.reasons_to_wait[0].contains("replica 3 was just added"));
     cluster.add_answer(3, AcksResponse::default());
     assert!(cluster.acks(&[catalog()], 9).complete());
 }
 
 #[test]
-fn replica_that_does_not_answer_is_a_doubt_at_first_and_a_warning_later() {
+fn replica_that_does_not_answer_is_a_reason_to_wait_at_first_and_a_warning_later() {
     for (age, is_complete) in [(Duration::ZERO, false), (CLIENTS_RETURN_WITHIN, true)] {
         let mut cluster = ClusterAcks::default();
         cluster.add_outage(outage(3, age));
         let acks = cluster.acks(&[catalog()], 9);
         assert_eq!(acks.complete(), is_complete);
-        let said: Vec<String> = acks.warnings().chain(acks.doubts.clone()).collect();
+        let said: Vec<String> = acks
+            .warnings()
+            .chain(acks.reasons_to_wait.clone())
+            .collect();
         assert_eq!(said.len(), 1);
         assert!(said[0].starts_with("replica 3 does not answer"));
     }
 }
 
 #[test]
-fn outage_that_only_another_replica_sees_is_no_doubt() {
+fn outage_that_only_another_replica_sees_is_no_reason_to_wait() {
     let mut cluster = ClusterAcks::default();
     let answer = AcksResponse {
         losses: vec![(&outage(3, Duration::ZERO)).into()],

@@ -143,13 +143,14 @@ mod tests {
         let client = callers.connect(text("w1"), text("web"), String::new());
         let group = (catalog.clone(), v1.clone());
         callers.set_in_flight(client, vec![(group.clone(), 3)]);
-        let stock = callers.connect_reporter(text("edge#1"), text("edge"), text("envoy 1.40"));
+        let third_party =
+            callers.connect_reporter(text("edge#1"), text("edge"), text("envoy 1.40"));
         let by_group = CallsByGroup::from([(group, 2)]);
-        callers.replace_in_flight(stock, by_group);
+        callers.replace_in_flight(third_party, by_group);
         assert_eq!(callers.count(), 1, "the reports are no watch of their own");
         let both = [(text("w1"), 3), (text("edge#1"), 2)];
         assert_eq!(calls(Duration::ZERO), both);
-        callers.replace_in_flight(stock, CallsByGroup::new());
+        callers.replace_in_flight(third_party, CallsByGroup::new());
         assert_eq!(calls(Duration::ZERO), [(text("w1"), 3)]);
 
         let broke = Duration::from_secs(10);

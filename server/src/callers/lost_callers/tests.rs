@@ -59,7 +59,7 @@ fn acks(lost: &LostCallers, now: u64, connected: CallerCounts) -> Acks {
     acks_by(Returned::ByCount, lost, now, connected)
 }
 
-/// The first second from `now` on at which no caller is in doubt, if `connected` stays as it is.
+/// The first second from `now` on at which no caller is missing, if `connected` stays as it is.
 fn complete_at(lost: &LostCallers, now: u64, connected: CallerCounts) -> Option<u64> {
     (now..now + 1_000).find(|now| acks(lost, *now, connected.clone()).complete())
 }
@@ -78,9 +78,12 @@ fn callers_with_the_client_crate_get_eight_seconds_whatever_their_number() {
 fn xds_callers_of_a_stopped_replica_get_150_seconds() {
     let lost = after(Answer::Stopped);
     assert_eq!(complete_at(&lost, 10, counts(3, 2)), Some(160));
-    let doubt = "replica 2 has stopped or restarted. Not connected again: 1 × \"shop (gRPC Go 1.80)\". \
+    let reason_to_wait = "replica 2 has stopped or restarted. Not connected again: 1 × \"shop (gRPC Go 1.80)\". \
                  They may use an older route for at most 132 s more";
-    assert_eq!(acks(&lost, 28, counts(3, 2)).doubts, [doubt]);
+    assert_eq!(
+        acks(&lost, 28, counts(3, 2)).reasons_to_wait,
+        [reason_to_wait]
+    );
 }
 
 #[test]
@@ -90,7 +93,7 @@ fn xds_callers_of_a_hung_replica_are_waited_for_until_grpc_has_left_it() {
         poll(&mut lost, now, running(1, 3, 1), Answer::Silent);
         let acks = acks(&lost, now, counts(3, 1));
         assert_eq!((acks.complete(), acks.absent), (false, 2), "at {now} s");
-        assert!(acks.doubts[0].ends_with("kill the process of replica 2"));
+        assert!(acks.reasons_to_wait[0].ends_with("kill the process of replica 2"));
     }
     assert_eq!(complete_at(&lost, 360, counts(3, 1)), Some(430));
     assert_eq!(complete_at(&lost, 360, counts(3, 3)), Some(360));
@@ -102,7 +105,7 @@ fn kill_of_a_hung_replica_ends_the_long_wait() {
     poll(&mut lost, 30, running(1, 3, 1), Answer::Stopped);
     // Its machine is turned off later.
     poll(&mut lost, 31, running(1, 3, 1), Answer::Silent);
-    assert!(!acks(&lost, 31, counts(3, 1)).doubts[0].contains("kill"));
+    assert!(!acks(&lost, 31, counts(3, 1)).reasons_to_wait[0].contains("kill"));
     assert_eq!(complete_at(&lost, 31, counts(3, 1)), Some(180));
     assert_eq!(complete_at(&lost, 31, counts(3, 3)), Some(38));
 }
@@ -193,7 +196,7 @@ fn teardown_waits_for_lost_eureka_callers_only_as_long_as_they_need() {
             expected: expected.clone(),
             ..Loss::default()
         };
-        loss.doubt(&CallerCounts::default(), Returned::ByTime)
+        loss.reason_to_wait(&CallerCounts::default(), Returned::ByTime)
             .is_some()
     };
     assert_eq!([69, 70].map(waits_after), [true, false]);

@@ -98,15 +98,19 @@ impl Event {
 /// The first call of a term returns all such alarms, because the last leader may not have sent them.
 pub(super) fn of_alarms(tracker: &mut AlarmTracker, status: &RegistryStatus) -> Vec<Event> {
     let of_services = status.services.iter().flat_map(|service| &service.alarms);
-    let alarms = of_services.chain(&status.alarms).filter(|alarm| match alarm.kind() {
-        // The status can be from before this replica's election.
-        AlarmKind::NoLeader => false,
-        // The rollout waits for a deploy job that has ended, and has no event for that.
-        AlarmKind::CheckOverdue => true,
-        _ => alarm.severity() == Severity::Critical,
-    });
+    let alarms = of_services
+        .chain(&status.alarms)
+        .filter(|alarm| match alarm.kind() {
+            // The status can be from before this replica's election.
+            AlarmKind::NoLeader => false,
+            // The rollout waits for a deploy job that has ended, and has no event for that.
+            AlarmKind::CheckOverdue => true,
+            _ => alarm.severity() == Severity::Critical,
+        });
     let changes = tracker.update(status.at_ms, alarms).into_iter();
-    changes.map(|(change, alarm)| of_alarm(change, &alarm, status.at_ms)).collect()
+    changes
+        .map(|(change, alarm)| of_alarm(change, &alarm, status.at_ms))
+        .collect()
 }
 
 fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
@@ -114,7 +118,10 @@ fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
     let name = service.unwrap_or("the registry");
     let (kind, text) = match change {
         Change::Found | Change::Began => ("alarm.began", format!("Alarm of {name}: {alarm}")),
-        Change::Ended => ("alarm.ended", format!("This alarm of {name} has ended. It said: {}", alarm.message)),
+        Change::Ended => (
+            "alarm.ended",
+            format!("This alarm of {name} has ended. It said: {}", alarm.message),
+        ),
     };
     let key = format!("{:?}", AlarmKey::of(alarm));
     let subject = format!("alarm-{:x}", checksum(key.as_bytes()));

@@ -164,7 +164,7 @@ fn protection_ends_one_ttl_after_enough_instances_returned() {
     let (back, rest) = keys.split_at(5);
     leader.live(back, TTL - 3 * SECOND);
     assert_eq!(leader.left(&keys), 10);
-    assert!(leader.mass_expiry().calm && leader.mass_expiry().ends_in <= 4 * SECOND);
+    assert!(leader.mass_expiry().is_ending && leader.mass_expiry().ends_in <= 4 * SECOND);
     // One more instance returns later.
     let back = &keys[..6];
     leader.live(back, 5 * SECOND);

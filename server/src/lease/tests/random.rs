@@ -100,11 +100,11 @@ fn check_mass_expiries(leader: &Leader) {
             "{mass_expiry:?}"
         );
         assert!(
-            mass_expiry.calm || mass_expiry.silent * 2 > mass_expiry.leases,
+            mass_expiry.is_ending || mass_expiry.silent * 2 > mass_expiry.leases,
             "{mass_expiry:?}"
         );
         assert!(
-            mass_expiry.silent >= 3 || mass_expiry.calm,
+            mass_expiry.silent >= 3 || mass_expiry.is_ending,
             "{mass_expiry:?}"
         );
         assert!(

@@ -18,7 +18,7 @@ use super::super::membership::Member;
 use super::super::start::{found, start};
 use super::super::status::Role;
 use super::super::testing::register;
-use super::recorder::{ListenerCall, PATIENCE, Recorder, instances, until};
+use super::recorder::{ListenerCall, Recorder, WAIT_TIMEOUT, instances, until};
 use crate::auth::tls_settings::Dialer;
 use crate::raft::config::ReplicaConfig;
 use crate::raft::storage::records::Identity;
@@ -79,7 +79,7 @@ async fn single_replica_is_ready_without_an_election_timeout() {
     let directory = tempfile::tempdir().expect("tempdir");
     let storage = Storage::open(directory.path(), identity()).expect("opens");
     let config = ReplicaConfig {
-        tick_interval: 10 * PATIENCE,
+        tick_interval: 10 * WAIT_TIMEOUT,
         ..config(1_000)
     };
     let (handle, _) = start_with(storage, config);
@@ -215,7 +215,7 @@ async fn dropping_the_last_handle_stops_the_replica_and_frees_its_directory() {
         .await
         .expect("is applied");
     drop(handle);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let storage = loop {
         match Storage::open(directory.path(), identity()) {
             Ok(storage) => break storage,

@@ -18,7 +18,7 @@ use super::super::handle::CALLER_INPUTS_MAX;
 use super::super::request::COMMANDS_MAX;
 use super::super::testing::register;
 use super::alone::start_in;
-use super::recorder::{PATIENCE, until};
+use super::recorder::{WAIT_TIMEOUT, until};
 
 /// An expiry command without leases.
 fn judgement() -> Command {
@@ -64,7 +64,7 @@ async fn full_queue_refuses_callers_but_no_lease_expiry_and_no_operator() {
     go_on.send(()).expect("it waits");
     change.await.expect("is applied");
     revision.await.expect("is answered");
-    let judged = timeout(PATIENCE, judged).await.expect("is taken");
+    let judged = timeout(WAIT_TIMEOUT, judged).await.expect("is taken");
     let judged = judged.expect("no panic");
     assert!(
         matches!(judged, Ok(Outcome::LeasesExpired(_))),

@@ -14,7 +14,7 @@ use super::super::status::ConsensusStatus;
 use crate::raft::apply_listener::ApplyListener;
 
 /// Timeout of the tests. It is longer than any test takes on a busy machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A call of the listener.
 #[derive(Debug, Clone, PartialEq)]
@@ -92,7 +92,7 @@ pub(super) async fn until(
     wanted: impl FnMut(&ConsensusStatus) -> bool,
 ) -> ConsensusStatus {
     let mut status: watch::Receiver<ConsensusStatus> = handle.status();
-    let reached = tokio::time::timeout(PATIENCE, status.wait_for(wanted)).await;
+    let reached = tokio::time::timeout(WAIT_TIMEOUT, status.wait_for(wanted)).await;
     match reached {
         Ok(Ok(status)) => status.clone(),
         other => panic!("{other:?}"),

@@ -7,7 +7,7 @@ use trimtab_load::threshold::Threshold;
 use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_registry::instance::Instance;
 
-use crate::assessment::{Assessment, Context, Standing, percent};
+use crate::assessment::{Assessment, Classification, Context, percent};
 use crate::signals::count::Totals;
 use crate::statistics::outliers::Outliers;
 use crate::statistics::sequential_test::Tolerance;
@@ -43,14 +43,18 @@ impl Bake {
         tolerance: Option<Tolerance>,
         threshold: Threshold,
     ) {
-        let Some(Tolerance { usual, weight, .. }) = tolerance else {
+        let Some(Tolerance {
+            baseline, weight, ..
+        }) = tolerance
+        else {
             return;
         };
         // A plan may tolerate more than the default. The proof then allows as much more.
-        let beyond_default = threshold.above(usual) - (1.5 * usual).max(usual + MARGIN_MIN);
-        let margin = (usual / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + beyond_default.max(0.0);
+        let beyond_default =
+            threshold.above(baseline) - (1.5 * baseline).max(baseline + MARGIN_MIN);
+        let margin = (baseline / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + beyond_default.max(0.0);
         self.failures.merge(canary, weight);
-        self.allowed += (usual + margin) * canary.all.calls * weight;
+        self.allowed += (baseline + margin) * canary.all.calls * weight;
     }
 
     pub(super) fn note_outliers(&mut self, context: &Context<'_>, outliers: &Outliers) {
@@ -99,7 +103,7 @@ impl Bake {
              other one has answered calls there. Start one in that zone",
             context.name()
         );
-        Some(Assessment::new(Standing::Inconclusive, message))
+        Some(Assessment::new(Classification::Inconclusive, message))
     }
 
     /// The proof is complete when an upper confidence bound of the failures is allowed. The worst
@@ -122,24 +126,24 @@ impl Bake {
         let [own, other] =
             [step.canary.all, step.control].map(|side| percent(side.mean().unwrap_or(0.0)));
         let failed = format!("{name} failed {own} of its calls, and {control} {other}");
-        let (standing, message) = if rest.mean() > Some(allowed) {
+        let (classification, message) = if rest.mean() > Some(allowed) {
             let message = format!("{failed}. The bake allows {}", percent(allowed));
-            (Standing::Inconclusive, message)
+            (Classification::Inconclusive, message)
         } else if calls < needed {
             let message =
                 format!("{name} had {calls:.0} calls, and the bake needs at least {needed:.0}");
-            (Standing::TooFewCalls, message)
+            (Classification::TooFewCalls, message)
         } else if all.calls == 0.0 {
             let message = format!("{control} had no call to compare {name} with");
-            (Standing::TooFewCalls, message)
+            (Classification::TooFewCalls, message)
         } else {
             let message = format!(
                 "{failed}. Its true rate may be {}, and the bake waits until that is below {}",
                 percent(bound(rest)),
                 percent(allowed)
             );
-            (Standing::TooFewCalls, message)
+            (Classification::TooFewCalls, message)
         };
-        Some(Assessment::new(standing, message))
+        Some(Assessment::new(classification, message))
     }
 }

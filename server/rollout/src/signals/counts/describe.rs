@@ -4,7 +4,7 @@ use trimtab_load::rate::{Fault, clearly_exceeds};
 use trimtab_proto::calls::{Status, method};
 
 use super::{Counts, State};
-use crate::assessment::{Assessment, Context, Standing, percent};
+use crate::assessment::{Assessment, Classification, Context, percent};
 use crate::statistics::outliers::Compared;
 use crate::statistics::tally::Tally;
 
@@ -24,7 +24,7 @@ impl Counts {
     pub(super) fn describe(
         &self,
         context: &Context<'_>,
-        standing: Standing,
+        classification: Classification,
         method: Option<&str>,
     ) -> Assessment {
         let (all, minute) = (&self.state.all.step, self.minute());
@@ -75,7 +75,7 @@ impl Counts {
         };
         Assessment {
             metrics,
-            ..Assessment::new(standing, message)
+            ..Assessment::new(classification, message)
         }
     }
 

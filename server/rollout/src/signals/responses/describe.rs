@@ -3,7 +3,7 @@
 use trimtab_proto::calls::{Status, method};
 
 use super::{Responses, StepTotals, Trait};
-use crate::assessment::{Assessment, Context, Standing};
+use crate::assessment::{Assessment, Classification, Context};
 use crate::sides::Sides;
 use crate::signals::RESPONSES;
 use crate::statistics::outliers::Compared;
@@ -15,7 +15,7 @@ impl Responses {
     pub(super) fn describe_loss(
         &self,
         context: &Context<'_>,
-        standing: Standing,
+        classification: Classification,
         lost: Trait<'_>,
     ) -> Assessment {
         let Trait { method, name, .. } = lost;
@@ -36,7 +36,7 @@ impl Responses {
                 shown.canary,
             );
         }
-        let mut assessment = Assessment::new(standing, message);
+        let mut assessment = Assessment::new(classification, message);
         assessment.remark(&format!(
             "callers have compared {:.0} such responses of {}{} in this step",
             step.canary.all.calls,
@@ -60,8 +60,8 @@ impl Responses {
             }
         }
         let ignored = if others.is_empty() { name } else { method };
-        assessment.remark(&match standing {
-            Standing::WorseCount => format!(
+        assessment.remark(&match classification {
+            Classification::WorseCount => format!(
                 "if that is intended, start the rollout with --ignore '{RESPONSES}:{ignored}'"
             ),
             _ => "more calls must show whether that is chance".to_owned(),
@@ -82,7 +82,7 @@ impl Responses {
         if samples == 0 {
             let message = "no response was compared. Only the client crate and Envoy do that, \
                            after they have seen some responses of the control";
-            return Assessment::new(Standing::NotJudged, message);
+            return Assessment::new(Classification::NotJudged, message);
         }
         let message = format!(
             "callers have compared {samples} responses of {} by their headers, cookies and media \
@@ -93,7 +93,7 @@ impl Responses {
                 count => count.to_string(),
             },
         );
-        let mut assessment = Assessment::new(Standing::Passes, message);
+        let mut assessment = Assessment::new(Classification::Passes, message);
         if with_fields == 0 {
             assessment.remark("a lost field is found only in a JSON or gRPC body of up to 8 KiB that is not compressed");
         }

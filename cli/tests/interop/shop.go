@@ -1,4 +1,4 @@
-// A service with stock exporters, and a caller that finds it only by DNS.
+// A service with the standard exporters, and a caller that finds it only by DNS.
 //
 //	shop http|grpc ADDRESS METRICS_ADDRESS works|fails    serves, with otelhttp or go-grpc-prometheus
 //	shop call DNS_ADDRESS PORT SERVICE                    calls the service 50 times in a second

@@ -18,8 +18,14 @@ use crate::calls::Call;
 use crate::instances::SERVICE;
 use crate::table::Column;
 
-const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/probe.py");
-const JAVA_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/probe.js");
+const PYTHON: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/interop/callers/probe.py"
+);
+const JAVA_SCRIPT: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/interop/callers/probe.js"
+);
 
 /// The settings of a probe.
 #[derive(Debug, Clone, Copy)]

@@ -1,4 +1,4 @@
-//! The registry reads the counts of stock exporters, and a rollout acts on them.
+//! The registry reads the counts of the standard exporters, and a rollout acts on them.
 
 use std::collections::BTreeMap;
 use std::path::Path;

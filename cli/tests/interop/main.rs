@@ -1,11 +1,11 @@
-//! Tests of stock clients against real replicas: grpcio, grpc-js, grpc-go, grpc-java, Envoy and
+//! Tests of third-party clients against real replicas: grpcio, grpc-js, grpc-go, grpc-java, Envoy and
 //! `dig`. The client crate of Trimtab runs beside them.
 //!
-//! `cli/tests/stock/install` installs the clients. Scenarios add rows to the table in
+//! `cli/tests/interop/install` installs the clients. Scenarios add rows to the table in
 //! docs/reference/client-tests.md.
 //! `TRIMTAB_BLESS=1` writes it.
 //!
-//! `cargo full --test stock [NAME]` runs the scenarios whose names contain NAME.
+//! `cargo full --test interop [NAME]` runs the scenarios whose names contain NAME.
 
 #![allow(
     clippy::expect_used,

@@ -10,13 +10,13 @@ use trimtab_client::{BalancerBuilder, Client};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::process::{Process, command};
 
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 
-const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/server.py");
+const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/interop/server.py");
 
 /// The duration of the call. With too many pings, the server closes the connection earlier.
 const QUIET_SECONDS: &str = "25";
@@ -30,7 +30,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         // Only the first line is needed. Later, the receiver may be dropped.
         let _ = sender.send(line);
     });
-    let port = lines.recv_timeout(PATIENCE).expect("a port");
+    let port = lines.recv_timeout(WAIT_TIMEOUT).expect("a port");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let registry = FakeRegistry::start().await.expect("a registry");

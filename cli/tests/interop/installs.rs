@@ -1,11 +1,11 @@
-//! Finds the stock clients. The script `install` in this directory installs most of them.
+//! Finds the third-party clients. The script `install` in this directory installs most of them.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::callers::{GRPC_JS_XDS, GRPC_JS_XDS_1_14_0};
 
-/// The paths of the stock clients, and of the programs that run them.
+/// The paths of the third-party clients, and of the programs that run them.
 #[derive(Debug, Clone)]
 pub(crate) struct Installs {
     /// Python with the packages grpcio and xds-protos.

@@ -13,7 +13,7 @@ use trimtab_proto::internal::v1::query_response::Answer;
 use trimtab_proto::internal::v1::{CallTotals, LoadRequest, LoadTotals, QueryRequest, TablePeriod};
 use trimtab_proto::v1::GetReplicaIdRequest;
 use trimtab_proto::v1::cluster_client::ClusterClient;
-use trimtab_tests::eventually::{PATIENCE, wait_at_most};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most};
 
 use crate::stage::Stage;
 
@@ -80,10 +80,10 @@ impl Reported {
 /// Waits until `read` returns `expected`, because reports come about once a second.
 ///
 /// # Panics
-/// After [`PATIENCE`], with both values.
+/// After [`WAIT_TIMEOUT`], with both values.
 #[track_caller]
 pub(crate) fn assert_becomes<T: Debug + PartialEq>(what: &str, expected: &T, read: impl Fn() -> T) {
-    if wait_at_most(PATIENCE, || (read() == *expected).then_some(())).is_none() {
+    if wait_at_most(WAIT_TIMEOUT, || (read() == *expected).then_some(())).is_none() {
         assert_eq!(read(), *expected, "{what}");
     }
 }

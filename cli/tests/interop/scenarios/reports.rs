@@ -1,4 +1,4 @@
-//! Stock clients report each call once, for the release and the instance that answered it.
+//! Third-party clients report each call once, for the release and the instance that answered it.
 
 use std::path::Path;
 
@@ -10,11 +10,11 @@ use crate::instances::SERVICE;
 use crate::stage::Stage;
 
 /// Other tests cover the reports of the client crate.
-const STOCK: [Kind; 3] = [Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
+const XDS_CLIENTS: [Kind; 3] = [Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
 
 const INSTANCES: [(&str, &str, &[&str]); 4] = [
     ("v1", "healthy", &[]),
-    ("v2", "sound", &[]),
+    ("v2", "good", &[]),
     ("v2", "faulty", &["--fail", "100%"]),
     ("v3", "not-found", &["--not-found", "100%"]),
 ];
@@ -39,7 +39,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 
     let reported = Reported::new(&stage, SERVICE);
     let mut expected: [Counts; 3] = Default::default();
-    for kind in STOCK {
+    for kind in XDS_CLIENTS {
         let probe = Probe::start(kind, &stage.ground(installs), &Setup::default());
         // Callers choose at random, so the number of calls is open.
         let mut answered = [0; INSTANCES.len()];
@@ -51,10 +51,10 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
             assert!(answered.iter().sum::<u64>() < 5_000, "{kind}: {answered:?}");
         }
 
-        let [healthy, sound, faulty, not_found] = answered;
+        let [healthy, good, faulty, not_found] = answered;
         let [v1, v2, v3] = &mut expected;
         v1.calls += healthy;
-        v2.calls += sound + faulty;
+        v2.calls += good + faulty;
         v2.errors += faulty;
         v3.calls += not_found;
         // gRPC clients report each status but OK as a failure.
@@ -73,7 +73,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         });
         let what = format!("the failed calls of the instances of v2, after {kind}");
         assert_becomes(&what, &[0, expected[1].errors], || {
-            ["sound", "faulty"].map(|id| reported.errors_of("v2", id))
+            ["good", "faulty"].map(|id| reported.errors_of("v2", id))
         });
     }
 }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::Path;
 
 use trimtab_client::Client;
-use trimtab_tests::eventually::{PATIENCE, wait_until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 
 use crate::callers::{Edge, plain};
 use crate::installs::Installs;
@@ -128,6 +128,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let small = edge("small", "--max-connections 3");
     let [_a, _b, _c, _d, mut last] =
         [(); 5].map(|()| TcpStream::connect(small.address()).expect("connected"));
-    last.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    last.set_read_timeout(Some(WAIT_TIMEOUT))
+        .expect("a timeout");
     assert_eq!(last.read(&mut [0]).expect("closed"), 0);
 }

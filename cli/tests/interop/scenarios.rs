@@ -31,7 +31,7 @@ use std::path::Path;
 
 use crate::installs::Installs;
 
-/// A test with stock clients. `play` panics if a check fails.
+/// A test with third-party clients. `play` panics if a check fails.
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     pub(crate) play: fn(&Installs, &Path),
@@ -52,7 +52,7 @@ pub(crate) const ALONE: &[Scenario] = &[
         play: conformance::play,
     },
     Scenario {
-        name: "stock_clients_leave_release_that_dies_without_quorum",
+        name: "xds_clients_leave_release_that_dies_without_quorum",
         play: without_quorum::play,
     },
 ];
@@ -76,7 +76,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: tutorials::first_release,
     },
     Scenario {
-        name: "call_quiet_for_25_s_to_stock_grpc_server_is_answered",
+        name: "call_quiet_for_25_s_to_plain_grpc_server_is_answered",
         play: quiet_call::play,
     },
     Scenario {
@@ -96,7 +96,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: tutorials::chain,
     },
     Scenario {
-        name: "expired_certificate_fails_new_connections_of_stock_clients",
+        name: "expired_certificate_fails_new_connections_of_xds_clients",
         play: over_tls::expiry,
     },
     Scenario {
@@ -192,7 +192,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: verdicts::from_grpcio,
     },
     Scenario {
-        name: "stock_clients_report_each_call_once",
+        name: "xds_clients_report_each_call_once",
         play: reports::play,
     },
     Scenario {
@@ -212,7 +212,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: older::play,
     },
     Scenario {
-        name: "stock_clients_connect_over_tls",
+        name: "xds_clients_connect_over_tls",
         play: over_tls::play,
     },
 ];

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
-use trimtab_tests::eventually::{PATIENCE, wait_until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 use trimtab_tests::process::{Process, command};
 
 use crate::TRIMTAB;
@@ -27,7 +27,9 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let _instance = Process::start("instance", register, directory, |_| {});
     wait_until("508 Loop Detected", || {
         let mut stream = TcpStream::connect(edge.address()).expect("connected");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        stream
+            .set_read_timeout(Some(WAIT_TIMEOUT))
+            .expect("a timeout");
         let request = format!("GET / HTTP/1.1\r\nHost: {SERVICE}\r\nx-trimtab-hop: x\r\n\r\n");
         stream.write_all(request.as_bytes()).expect("sent");
         let mut status = [0; 12];

@@ -13,7 +13,7 @@ use trimtab_client::layer::ResponseBody;
 use trimtab_client::{Client, Registration};
 use trimtab_proto::v1::ResponseSamples;
 use trimtab_tests::address::unused_address;
-use trimtab_tests::eventually::{PATIENCE, wait_until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 use trimtab_tests::process::{Process, command};
 use trimtab_tests::trait_vectors::{self, Case};
 
@@ -24,7 +24,7 @@ use crate::instances::SERVICE;
 use crate::scripted::Caller;
 use crate::stage::Stage;
 
-const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/responses.js");
+const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/interop/responses.js");
 
 /// One caller. Its paths begin with its name, so its methods differ from those of the others.
 struct Side<'a> {
@@ -147,7 +147,7 @@ impl Side<'_> {
     }
 
     fn send(&self, request: request::Builder) -> Response<ResponseBody<Incoming>> {
-        let response = timeout(PATIENCE, self.caller.clone().begin(request));
+        let response = timeout(WAIT_TIMEOUT, self.caller.clone().begin(request));
         self.runtime
             .block_on(response)
             .expect("headers in time")
@@ -194,7 +194,7 @@ impl Side<'_> {
             self.send(self.request(name)).into_body()
         };
         let next_bytes = |body: &mut ResponseBody<Incoming>| {
-            let frame = self.runtime.block_on(timeout(PATIENCE, body.frame()));
+            let frame = self.runtime.block_on(timeout(WAIT_TIMEOUT, body.frame()));
             Some(
                 frame
                     .expect("data in time")?

@@ -15,7 +15,7 @@ use trimtab_client::sticky::StickyKey;
 use trimtab_client::{Balancer, Client};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::registry::Registry;
 
 use crate::callers::RATE;
@@ -136,7 +136,7 @@ impl OnDemand {
 
     /// Waits until any call has ended.
     pub(crate) fn next_end(&self) -> Call {
-        let ended = self.ends.lock().recv_timeout(PATIENCE);
+        let ended = self.ends.lock().recv_timeout(WAIT_TIMEOUT);
         ended.expect("the end of a call")
     }
 }

@@ -11,12 +11,18 @@ use crate::calls::Calls;
 use crate::instances::SERVICE;
 
 /// The Python caller of `trimtab demo`.
-const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/caller.py");
+const PYTHON: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/interop/callers/caller.py"
+);
 const IMPATIENT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/stock/callers/impatient.py"
+    "/tests/interop/callers/impatient.py"
 );
-const JAVA_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/caller.js");
+const JAVA_SCRIPT: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/interop/callers/caller.js"
+);
 
 /// With these options, a JVM that runs for a minute needs less CPU time.
 pub(crate) const JVM_OPTIONS: [&str; 2] = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];

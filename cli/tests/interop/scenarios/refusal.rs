@@ -23,7 +23,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     };
     let _envoy = edge::run(&ground, "edge", &address, &[SERVICE]);
     let refusal = wait_until("the refusal in the status", || {
-        let callers = stage.console.status()?.stock_callers.into_iter();
+        let callers = stage.console.status()?.third_party_callers.into_iter();
         callers
             .map(|caller| caller.refusal)
             .find(|refusal| !refusal.is_empty())

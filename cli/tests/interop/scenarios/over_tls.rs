@@ -18,7 +18,7 @@ use crate::instances::SERVICE;
 use crate::stage::harness;
 use crate::table::{self, Cell};
 
-const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/server.py");
+const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/interop/server.py");
 const CALLS: usize = 20;
 const WITH_TLS: &str = "with-tls";
 
@@ -182,7 +182,7 @@ pub(crate) fn renewal(installs: &Installs, directory: &Path) {
         let callers = wait_until("both callers", || {
             let status = registry.print(&["status", SERVICE, "--output", "json"]);
             let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
-            status["stock_callers"]
+            status["third_party_callers"]
                 .as_array()
                 .filter(|callers| callers.len() == 2)
                 .cloned()

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 
 /// A response, read up to the end of its headers.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(crate) fn get(address: &str, host: &str, headers: &[&str]) -> Response {
 pub(crate) fn send(address: &str, request: &str) -> Response {
     let mut connection = TcpStream::connect(address).expect("connected");
     connection
-        .set_read_timeout(Some(PATIENCE))
+        .set_read_timeout(Some(WAIT_TIMEOUT))
         .expect("a timeout");
     connection.write_all(request.as_bytes()).expect("sent");
     let mut connection = BufReader::new(connection);

@@ -10,7 +10,7 @@ use crate::calls::now;
 use crate::installs::Installs;
 use crate::stage::Stage;
 
-const STOCK: [Kind; 5] = [
+const XDS_CLIENTS: [Kind; 5] = [
     Kind::Grpcio,
     Kind::GrpcJs,
     Kind::GrpcGo,
@@ -32,7 +32,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     ] {
         stage.add(group, id);
     }
-    stage.call(&STOCK, installs);
+    stage.call(&XDS_CLIENTS, installs);
     stage.console.weights(&[("v1", 50), ("v2", 50)]);
     for id in [1, 2] {
         stage.registry.kill(id);

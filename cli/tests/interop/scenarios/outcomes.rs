@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use trimtab_client::Client;
 use trimtab_proto::calls::{Outcome, Status};
 use trimtab_proto::v1::{AlarmKind, CallCount, DescribeResponse};
-use trimtab_tests::eventually::{PATIENCE, wait_at_most, wait_until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most, wait_until};
 
 use crate::callers::reported::{Reported, assert_becomes};
 use crate::callers::{Edge, Kind};
@@ -217,7 +217,7 @@ fn stalled_bodies(side: &Side<'_>) -> Cell {
         status.group("v1").is_some_and(|group| group.in_flight == 3)
     });
     // A report adds a second for each open call.
-    let is_timed = wait_at_most(PATIENCE, || (time() >= before + 3_000).then_some(()));
+    let is_timed = wait_at_most(WAIT_TIMEOUT, || (time() >= before + 3_000).then_some(()));
     calls.iter().for_each(JoinHandle::abort);
     Cell::judged("in flight".to_owned(), is_timed.is_some())
 }
@@ -260,7 +260,7 @@ fn failures_by_rule(side: &Side<'_>) -> Cell {
     };
     let call = || (0..30).for_each(|_| drop(side.begin("/api/cart", fails, &[])));
     // Without details, the first calls only raise the alarm.
-    let is_named = wait_at_most(PATIENCE, || {
+    let is_named = wait_at_most(WAIT_TIMEOUT, || {
         call();
         side.call("/api/cart", fails, &[]);
         let screen = registry.print(&["status", side.service]);
@@ -308,7 +308,7 @@ impl Side<'_> {
 
     /// Waits until the reported calls are right. If they never are, the cell has them.
     fn judge(&self, text: &str, is_right: impl Fn(&[CallCount]) -> bool) -> Cell {
-        match wait_at_most(PATIENCE, || is_right(&self.counts()).then_some(())) {
+        match wait_at_most(WAIT_TIMEOUT, || is_right(&self.counts()).then_some(())) {
             Some(()) => Cell::judged(text.to_owned(), true),
             None => Cell::judged(format!("{:?}", self.counts()), false),
         }

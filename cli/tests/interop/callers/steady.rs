@@ -6,7 +6,7 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use trimtab_tests::eventually::{PATIENCE, wait_at_most};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most};
 use trimtab_tests::process::Process;
 
 use crate::callers::probe::{Request, Setup};
@@ -59,7 +59,7 @@ impl Drop for Steady {
         let _probe = self.thread.take().map(JoinHandle::join);
         if !thread::panicking() {
             let in_flight = || self.in_flight.load(Ordering::SeqCst);
-            wait_at_most(PATIENCE, || (in_flight() == 0).then_some(()));
+            wait_at_most(WAIT_TIMEOUT, || (in_flight() == 0).then_some(()));
             assert_eq!(in_flight(), 0, "calls of {} did not end", self.kind);
         }
     }

@@ -11,7 +11,7 @@ use trimtab_client::Error;
 use trimtab_client::policy::{Balancing, Policy};
 use trimtab_client::registry::Replicas;
 use trimtab_proto::v1::{DescribeResponse, Rule};
-use trimtab_tests::eventually::{PATIENCE, wait_until};
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 
 use crate::instances::SERVICE;
 
@@ -34,7 +34,7 @@ impl Console {
         let operator = {
             let _here = runtime.enter();
             let cluster = Replicas::parse(endpoints).expect("endpoints");
-            AdminClient::new(cluster).with_deadline(PATIENCE)
+            AdminClient::new(cluster).with_deadline(WAIT_TIMEOUT)
         };
         Console { runtime, operator }
     }
@@ -66,7 +66,7 @@ impl Console {
         self.shift(ShiftTarget::SwitchTo(group.to_owned()));
     }
 
-    /// Sets the balancing policy of the service to round robin, and waits for the acks. Stock
+    /// Sets the balancing policy of the service to round robin, and waits for the acks. Third-party
     /// clients ignore this policy.
     pub(crate) fn take_turns(&self) {
         let policy = Policy {
@@ -158,7 +158,7 @@ impl Console {
         };
         let waited = self
             .runtime
-            .block_on(async { tokio::time::timeout(PATIENCE, all).await });
+            .block_on(async { tokio::time::timeout(WAIT_TIMEOUT, all).await });
         assert!(matches!(waited, Ok(Ok(()))), "{waited:?}, last: {last:?}");
     }
 }

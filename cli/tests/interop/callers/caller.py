@@ -1,4 +1,4 @@
-"""Calls a service at a steady rate through a stock client, and prints a line of JSON for each call that has ended.
+"""Calls a service at a steady rate through a third-party client, and prints a line of JSON for each call that has ended.
 
 usage: caller.py TARGET RATE [HOST]
 

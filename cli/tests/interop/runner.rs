@@ -51,7 +51,7 @@ fn play(scenario: &Scenario) -> Result<(), Failed> {
     let installs = INSTALLS.as_ref();
     let installs = installs.map_err(|missing| format!("{missing}. Run .ci/install"))?;
     let name = scenario.name;
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("stock");
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("interop");
     let directory = directory.join(name);
     let _absent = fs::remove_dir_all(&directory);
     fs::create_dir_all(&directory)?;
