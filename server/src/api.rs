@@ -1,7 +1,28 @@
 //! The servers for clients: gRPC, xDS, DNS, Eureka and HTTP.
 
+use std::sync::Arc;
+
+use crate::callers::Callers;
+use crate::cluster::Cluster;
+use crate::instances::Instances;
+use crate::monitor::Monitor;
+use crate::net::Net;
+use crate::operations::Operations;
+
 pub mod dns;
 pub mod eureka;
 pub mod grpc;
 pub mod http;
+pub(crate) mod main_port;
 pub mod xds;
+
+/// The handles of all parts. Only the servers have them all, because a request can reach any part.
+#[derive(Clone, Debug)]
+pub(crate) struct Parts {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) callers: Arc<Callers>,
+    pub(crate) instances: Arc<Instances>,
+    pub(crate) net: Arc<Net>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) operations: Arc<Operations>,
+}

@@ -1,4 +1,25 @@
-//! The connected callers, their acks and calls in flight, and lost callers.
+//! What a replica sends to callers and learns from them: views, acks, and reports of calls.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use tonic::Status;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::view::ServiceView;
+
+use self::ack_collector::AckCollector;
+use self::connected::ConnectedCallers;
+use self::lost_callers::LostCallers;
+use self::poller::Poller;
+use self::reports::disruptions::Disruptions;
+use self::reports::totals::Reports;
+use self::server_state::ServerState;
+use self::views::store::Views;
+use crate::auth::tls_settings::TlsSettings;
+use crate::cluster::Cluster;
+use crate::tasks::Supervisor;
 
 pub mod ack_collector;
 pub mod callers_file;
@@ -9,4 +30,121 @@ pub mod eureka;
 pub mod lost_callers;
 pub mod poller;
 pub mod program;
+pub mod reports;
+pub mod server_state;
+pub mod views;
 pub mod wait_after_loss;
+
+/// Responses, counted by outcome. Clones share the counters.
+pub(crate) type ResponseCounts = Family<[(&'static str, &'static str); 1], Counter>;
+
+/// The handle of this part.
+#[derive(Debug)]
+pub(crate) struct Callers {
+    pub(crate) views: Arc<Views>,
+    /// The callers that are connected to this replica, with their acks.
+    pub(crate) connected: Arc<ConnectedCallers>,
+    /// The calls that they have reported.
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) disruptions: Arc<Disruptions>,
+    /// Notices when callers lose their replica.
+    pub(crate) poller: Arc<Poller>,
+    /// Collects acks from all replicas.
+    pub(crate) ack_collector: Arc<AckCollector>,
+    /// Wakes the watch streams when the health changes, and at the stop.
+    pub(crate) server_state: Arc<ServerState>,
+    pub(crate) dns_responses: ResponseCounts,
+    cluster: Arc<Cluster>,
+}
+
+/// The state that applied log entries update. It must exist before Raft starts.
+#[derive(Clone, Debug)]
+pub(crate) struct CallerStores {
+    pub(crate) views: Arc<Views>,
+    pub(crate) connected: Arc<ConnectedCallers>,
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) disruptions: Arc<Disruptions>,
+}
+
+impl CallerStores {
+    pub(crate) fn new() -> CallerStores {
+        CallerStores {
+            views: Views::new(),
+            connected: Arc::default(),
+            reports: Arc::default(),
+            disruptions: Arc::default(),
+        }
+    }
+}
+
+impl Callers {
+    /// `is_restart`: the data directory is from an earlier run, whose callers may still return.
+    pub(crate) fn start(
+        tasks: &Supervisor,
+        cluster: &Arc<Cluster>,
+        stores: CallerStores,
+        tls: Option<&TlsSettings>,
+        data_dir: PathBuf,
+        is_restart: bool,
+    ) -> Arc<Callers> {
+        let lost = if is_restart {
+            LostCallers::after_restart(cluster.id, callers_file::read(&data_dir))
+        } else {
+            LostCallers::new(cluster.id)
+        };
+        let (started, peers, connected) = (cluster.started, &cluster.peers, &stores.connected);
+        let poller = Poller::new(
+            cluster.raft.status(),
+            started,
+            lost,
+            Arc::clone(connected),
+            peers.clone(),
+        );
+        let poller = Arc::new(poller);
+        let acks = AckCollector::new(
+            started,
+            Arc::clone(connected),
+            Arc::clone(&poller),
+            peers.clone(),
+        );
+        let callers = Arc::new(Callers {
+            views: stores.views,
+            connected: stores.connected,
+            reports: stores.reports,
+            disruptions: stores.disruptions,
+            poller,
+            ack_collector: Arc::new(acks),
+            server_state: Arc::default(),
+            dns_responses: ResponseCounts::default(),
+            cluster: Arc::clone(cluster),
+        });
+        tasks.restarting(
+            "views",
+            &callers.views,
+            |views| async move { views.run().await },
+        );
+        let settles_at = cluster.settles_at;
+        tasks.restarting("lost-callers", &callers.poller, move |poller| {
+            poller.run(settles_at)
+        });
+        tasks.self_stopping(
+            "callers-file",
+            callers_file::keep_current(Arc::clone(&callers), data_dir),
+        );
+        let (health, stop) = (cluster.raft.health(), cluster.stop.clone());
+        let revoked = tls.map(|tls| tls.credentials.revoked());
+        tasks.self_stopping(
+            "watch-streams",
+            Arc::clone(&callers.server_state).run(health, revoked, stop),
+        );
+        callers
+    }
+
+    /// The view that this replica has applied.
+    pub(crate) fn applied_view(&self, service: &ServiceName) -> Result<ServiceView, Status> {
+        match self.views.latest(service).present() {
+            Some(present) => Ok(present.view.clone()),
+            None => Err(self.cluster.unknown_service(service)),
+        }
+    }
+}

@@ -21,10 +21,11 @@ use self::prometheus::PrometheusSettings;
 use crate::auth::tls_settings::TlsSettings;
 use crate::config::addresses::{advertised, joined, parse_peers};
 use crate::config::error::{ConfigError, invalid};
-use crate::lease::LeaseSettings;
+use crate::instances::lease::LeaseSettings;
+use crate::monitor::webhook::sender::WebhookSettings;
+use crate::net::addresses::Listeners;
 use crate::raft::config::DEFAULT_ELECTION_TIMEOUT;
 use crate::raft::membership::VOTERS_MAX;
-use crate::webhook_sender::WebhookSettings;
 
 pub mod addresses;
 mod args;
@@ -58,23 +59,6 @@ pub enum InitialCluster {
     New(BTreeMap<u64, String>),
     /// Join the cluster at these addresses, after it has added this replica.
     Join(Vec<String>),
-}
-
-/// Listen addresses of other protocols. `None`: not served.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Listeners {
-    pub xds: Option<SocketAddr>,
-    pub dns: Option<SocketAddr>,
-    pub eureka: Option<SocketAddr>,
-    pub http: Option<SocketAddr>,
-}
-
-impl Listeners {
-    /// Whether only processes on this machine can register instances. `main` is the main port.
-    pub(crate) fn has_only_local_instances(&self, main: SocketAddr) -> bool {
-        let mut registering = [main].into_iter().chain(self.eureka);
-        registering.all(|address| address.ip().is_loopback())
-    }
 }
 
 /// Valid settings of a replica.

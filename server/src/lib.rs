@@ -9,29 +9,22 @@
 #[cfg(test)]
 extern crate self as trimtab_server;
 
-mod admin;
-pub mod admission;
 pub mod api;
 pub mod audit;
 pub mod auth;
-pub mod backup;
-pub mod bootstrap;
 pub mod callers;
+pub mod cluster;
 pub mod config;
-mod controllers;
 pub mod convert;
-mod http_client;
+pub mod errors;
+pub mod instances;
 mod latency_histogram;
-pub mod lease;
-pub mod load;
 mod long_work;
+pub mod monitor;
 pub mod net;
 pub mod node;
+pub mod operations;
 pub mod raft;
-pub mod replica;
-pub mod scrape;
 mod sparse_map;
 pub mod tasks;
-pub mod views;
 mod wall_clock;
-pub mod webhook_sender;

@@ -1,15 +1,85 @@
-//! Connections of clients: accept, TLS handshake, HTTP settings and timeouts.
+//! Connections of clients: accept, TLS handshake, HTTP settings, timeouts, and admission.
 //!
 //! [`listener`] follows a connection from its socket to its end. The numbers are in
 //! `admission::limits`.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use self::addresses::Listeners;
+use self::admission::connection::Admission;
+use self::connection_limit::ConnectionLimit;
+use self::listener::Acceptor;
+use crate::audit::Audit;
+use crate::auth::open_connections::OpenConnections;
+use crate::auth::tls_settings::TlsSettings;
+use crate::raft::transport::Peers;
+use crate::tasks::Supervisor;
+
+pub mod addresses;
+pub mod admission;
 pub(crate) mod bind;
 pub(crate) mod connection_limit;
 mod cut_off_slow_clients;
 pub(crate) mod eviction_pool;
 mod handshake;
 mod http;
+pub(crate) mod http_client;
 pub mod listener;
 pub(crate) mod port;
 mod raft_runtime;
 mod socket;
+mod upkeep;
+
+/// The handle of this part.
+#[derive(Debug)]
+pub(crate) struct Net {
+    /// The address of the main port.
+    pub(crate) address: SocketAddr,
+    pub(crate) listeners: Listeners,
+    /// `None`: connections have no TLS.
+    pub(crate) tls: Option<Arc<TlsSettings>>,
+    /// Whether other machines can connect without TLS, and then have all rights.
+    pub(crate) accepts_plain_text: bool,
+    pub(crate) connections: OpenConnections,
+    pub(crate) limit: Arc<ConnectionLimit>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) audit: Audit,
+}
+
+impl Net {
+    /// The acceptor exists before the other parts, because a replica without a cluster serves
+    /// requests too. `main` is the address of the main port.
+    pub(crate) fn start(
+        tasks: &Supervisor,
+        acceptor: Acceptor,
+        main: SocketAddr,
+        listeners: Listeners,
+        peers: &Peers,
+    ) -> Arc<Net> {
+        let net = Arc::new(Net {
+            address: main,
+            listeners,
+            accepts_plain_text: match &acceptor.tls {
+                Some(tls) => tls.allow_plain_text,
+                None => listeners.is_reachable_from_outside(main),
+            },
+            tls: acceptor.tls,
+            connections: acceptor.connections,
+            limit: acceptor.limit,
+            admission: acceptor.admission,
+            audit: acceptor.audit,
+        });
+        tasks.restarting("old-connections", &net, upkeep::end_old_connections);
+        let state = (peers.clone(), Arc::clone(&net.limit));
+        tasks.restarting("reserved-connections", &state, |(peers, limit)| {
+            upkeep::reserve_for_replicas(peers, limit)
+        });
+        tasks.restarting(
+            "memory",
+            &net.admission,
+            admission::memory_overload::watch_memory,
+        );
+        net
+    }
+}

@@ -7,67 +7,54 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use trimtab_registry::revision::Revision;
 
-use crate::admin::Admin;
-use crate::admission::connection::Admission;
-use crate::admission::memory_overload;
-use crate::api::dns::server::DnsServer;
-use crate::api::eureka::server::EurekaServer;
-use crate::api::http::metrics::Metrics;
+use self::bootstrap::error::BootstrapError;
+use self::bootstrap::marker_files::MarkerFiles;
+use self::bootstrap::{Bootstrapped, bootstrap, configured_peers, step_back};
+use self::event_dispatch::EventDispatcher;
+use self::ports::Ports;
+use crate::api::Parts;
 use crate::api::http::routes;
-use crate::api::http::server::HttpServer;
-use crate::api::xds::server::XdsServer;
 use crate::audit::Audit;
 use crate::auth::open_connections::OpenConnections;
 use crate::auth::tls_settings::Dialer;
-use crate::bootstrap::error::BootstrapError;
-use crate::bootstrap::marker_files::MarkerFiles;
-use crate::bootstrap::{Bootstrapped, bootstrap, configured_peers, step_back};
-use crate::callers::ack_collector::AckCollector;
-use crate::callers::callers_file;
-use crate::callers::connected::Callers;
-use crate::callers::lost_callers::LostCallers;
-use crate::callers::poller::Poller;
+use crate::callers::connected::ConnectedCallers;
+use crate::callers::{CallerStores, Callers, callers_file};
+use crate::cluster::{Cluster, Startup};
 use crate::config::Config;
-use crate::config::Listeners;
-use crate::lease::forward;
-use crate::lease::keepalive::KeepaliveStreams;
-use crate::lease::lessor_task::LessorTask;
-use crate::load::disruptions::Disruptions;
-use crate::load::reports::Reports;
-use crate::net::bind;
+use crate::instances::Instances;
+use crate::monitor::Monitor;
+use crate::monitor::timeline::Timeline;
+use crate::monitor::webhook::sender::{Sender, WebhookError};
+use crate::net::addresses::Listeners;
+use crate::net::admission::connection::Admission;
+use crate::net::admission::memory_overload;
 use crate::net::connection_limit::{ConnectionLimit, raise_file_limit};
 use crate::net::listener::Acceptor;
+use crate::net::{Net, bind};
+use crate::operations::Operations;
 use crate::raft::config::{ReplicaConfig, ticks_in};
 use crate::raft::membership::Member;
 use crate::raft::start::{self, StartError};
 use crate::raft::storage::disk_usage::DiskUsageMeter;
 use crate::raft::storage::error::StorageError;
+use crate::raft::storage::files::CALLERS_FILE;
 use crate::raft::storage::records::Identity;
 use crate::raft::storage::recovery::has_log;
 use crate::raft::storage::store::Storage;
 use crate::raft::transport::error::PeerError;
 use crate::raft::transport::runtime::RaftRuntime;
 use crate::raft::transport::{LocalReplica, Peers};
-use crate::replica::context::{Context, NEW_FOR, ResponseCounts};
-use crate::replica::event_dispatch::EventDispatcher;
-use crate::replica::pressure_level::MemoryPressure;
-use crate::replica::sources::SourceStreams;
-use crate::replica::timeline::Timeline;
-use crate::scrape::Scraper;
 use crate::tasks::Supervisor;
-use crate::views::store::Views;
-use crate::webhook_sender::{Sender, WebhookError};
 
-mod background;
-mod main_port;
-mod upkeep;
+pub mod bootstrap;
+mod event_dispatch;
+mod ports;
 
 /// How long open requests may take to end at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,8 +84,7 @@ pub enum NodeError {
 
 #[derive(Debug)]
 pub struct Node {
-    address: SocketAddr,
-    context: Context,
+    parts: Parts,
     data_dir: PathBuf,
     stepped_back: CancellationToken,
     /// Stops the gRPC server, after leadership was transferred.
@@ -136,62 +122,20 @@ impl Node {
             address: config.listen,
             source,
         })?;
-        let mut listeners = config.listeners;
-        let xds = match listeners.xds {
-            Some(address) => {
-                let bound = XdsServer::bind(address);
-                Some(bound.map_err(|source| NodeError::Listen { address, source })?)
-            }
-            None => None,
-        };
-        listeners.xds = xds.as_ref().map(XdsServer::address);
         let markers = MarkerFiles::in_directory(&config.data_dir);
         markers.archive_data().map_err(BootstrapError::from)?;
-        let was_down = has_log(&config.data_dir);
-        if !was_down && config.data_dir.join(callers_file::FILE_NAME).exists() {
-            return Err(StorageError::NoLog {
-                path: config.data_dir,
-                found: callers_file::FILE_NAME.to_owned(),
-            }
-            .into());
-        }
-        let fresh = Identity::of_new(config.id, rand::random());
-        let mut storage = Storage::open(&config.data_dir, fresh)?;
-        let gauge = DiskUsageMeter::new(storage.path().to_owned());
-        // With port 0 the system chooses the port, and others need the real one.
-        let advertised = match config.advertise() {
-            chosen if chosen.ends_with(":0") => address.to_string(),
-            advertised => advertised.to_owned(),
-        };
-        let webhook = Sender::new(config.webhook.clone()).await?.map(Arc::new);
-        let audit = match &config.audit {
-            Some(path) => Audit::start(path.clone()).map_err(NodeError::Audit)?,
-            None => Audit::default(),
-        };
-        let callers = Arc::new(Callers::default());
-        let memory_limit =
-            (config.memory_limit).or_else(|| memory_overload::system_limit("/".as_ref()));
-        let (pressure, memory_pressure) = watch::channel(MemoryPressure::Normal);
-        let admission = Admission::new(memory_limit, memory_pressure.clone(), Arc::clone(&callers));
-        let connections = OpenConnections::default();
-        let acceptor = Acceptor {
-            limit: Arc::new(ConnectionLimit::new(raise_file_limit(), memory_limit)),
-            admission: Arc::new(admission),
-            tls: config.tls.clone(),
-            connections: connections.clone(),
-            audit: audit.clone(),
-        };
-        let stop = CancellationToken::new();
-        // Before the cluster exists, because a supervisor stops a process that does not answer its
-        // probe.
-        let http = listeners.http.map(|address| {
-            let started = HttpServer::start(address, acceptor.clone(), stop.clone());
-            started.map_err(|source| NodeError::Listen { address, source })
-        });
-        let http = http.transpose()?;
-        listeners.http = http.as_ref().map(HttpServer::address);
-        let dialer = Dialer(config.tls.clone());
-        let new_replica = own(&storage, &advertised, dialer.clone());
+        let is_restart = has_log(&config.data_dir);
+        let mut storage = open_storage(&config, is_restart)?;
+        let webhook = Sender::new(config.webhook.clone()).await?;
+        let stores = CallerStores::new();
+        let acceptor = acceptor(&config, &stores.connected)?;
+        let (stop, closing) = (CancellationToken::new(), CancellationToken::new());
+
+        // Create or join a cluster.
+        let mut ports = Ports::open(config.listeners, &acceptor, &stop)?;
+        let own = local_replica(&config, &storage, address);
+        let is_port_chosen = config.advertise().ends_with(":0");
+        let initial = config.initial_cluster();
         let Bootstrapped {
             listener,
             is_new_cluster,
@@ -200,69 +144,36 @@ impl Node {
             &acceptor,
             &mut storage,
             &markers,
-            new_replica,
-            config.advertise().ends_with(":0"),
-            config.initial_cluster(),
+            own,
+            is_port_chosen,
+            initial,
         )
         .await?;
-        // Only a member of a cluster serves DNS and Eureka. Until then, clients ask another
-        // replica.
-        let dns = match listeners.dns {
-            Some(address) => Some(open_dns(address).await?),
-            None => None,
-        };
-        listeners.dns = dns.as_ref().map(DnsServer::address);
-        let eureka = listeners.eureka.map(|address| {
-            EurekaServer::bind(address, config.eureka.clone())
-                .map_err(|source| NodeError::Listen { address, source })
-        });
-        let eureka = eureka.transpose()?;
-        listeners.eureka = eureka.as_ref().map(|server| server.address);
-        let accepts_plain_text = match &config.tls {
-            Some(tls) => tls.allow_plain_text,
-            None => [
-                Some(address),
-                listeners.xds,
-                listeners.dns,
-                listeners.eureka,
-                listeners.http,
-            ]
-            .into_iter()
-            .any(|listener| listener.is_some_and(|address| !address.ip().is_loopback())),
-        };
-        let own = own(&storage, &advertised, dialer);
+        ports.open_as_member(&config).await?;
+
+        // Start Raft, with the state that its log entries update.
+        let own = local_replica(&config, &storage, address);
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
         let peers = Peers::new(own, config.members.clone(), raft_runtime.handle().clone())?;
-        let views = Views::new();
-        let reports = Arc::new(Reports::default());
-        let disruptions = Arc::new(Disruptions::default());
+        let (instances, forwarder) = Instances::new(config.id, config.leases);
         let timeline = Arc::new(Timeline::default());
-        let sources = Arc::new(SourceStreams::default());
-        let lessor = Arc::new(LessorTask::new(config.leases));
-        let (sender, forwarder) = forward::forwarder();
-        let keepalives = KeepaliveStreams::new(config.id, Arc::clone(&lessor), sender);
-        let started = Instant::now();
-        let settles_at = storage.settles_for().map(|settle| {
-            info!(
-                ?settle,
-                "restored from a snapshot; callers get no answers until instances have registered \
-                 again"
-            );
-            started + settle
-        });
-        audit.continue_cluster(storage.identity().cluster_id).await;
+        let startup = Startup {
+            at: Instant::now(),
+            is_new_cluster,
+            settles_for: storage.settles_for(),
+        };
+        acceptor
+            .audit
+            .continue_cluster(storage.identity().cluster_id)
+            .await;
         let dispatcher = EventDispatcher {
-            audit: audit.clone(),
-            views: Arc::clone(&views),
-            reports: Arc::clone(&reports),
-            disruptions: Arc::clone(&disruptions),
+            audit: acceptor.audit.clone(),
+            callers: stores.clone(),
+            instances: Arc::clone(&instances),
             timeline: Arc::clone(&timeline),
-            keepalives: Arc::clone(&keepalives),
-            lessor: Arc::clone(&lessor),
-            sources: Arc::clone(&sources),
             tls: config.tls.clone(),
-            connections: connections.clone(),
-            started,
+            connections: acceptor.connections.clone(),
+            started: startup.at,
             published: Revision::default(),
         };
         let replica_config = ReplicaConfig {
@@ -270,141 +181,35 @@ impl Node {
             snapshot_every: config.snapshot_every,
             ..ReplicaConfig::new(storage.identity(), rand::random())
         };
-        let handle = start::start(replica_config, storage, peers.clone(), dispatcher)?;
-        let lost = if was_down {
-            LostCallers::after_restart(config.id, callers_file::read(&config.data_dir))
-        } else {
-            LostCallers::new(config.id)
-        };
-        let poller = Poller::new(
-            handle.status(),
-            started,
-            lost,
-            Arc::clone(&callers),
-            peers.clone(),
-        );
-        let poller = Arc::new(poller);
-        let ack_collector = AckCollector::new(
-            started,
-            Arc::clone(&callers),
-            Arc::clone(&poller),
-            peers.clone(),
-        );
-        let context = Context {
-            id: config.id,
-            started,
-            new_until: is_new_cluster.then_some(started + NEW_FOR),
-            handle,
-            gauge,
-            peers,
-            other_clusters: Arc::default(),
-            quota: Arc::default(),
-            views,
-            callers,
-            keepalives,
-            sources,
-            lessor,
-            reports,
-            disruptions,
-            timeline,
-            rollouts: Arc::default(),
-            prometheus: Arc::new(config.prometheus.clone()),
-            failing: watch::Sender::default(),
-            scraper: Scraper::new(
-                config.tls.as_ref().map(|tls| tls.credentials.clone()),
-                listeners.has_only_local_instances(address),
-            ),
-            poller,
-            ack_collector: Arc::new(ack_collector),
-            server_state: Arc::default(),
-            settles_at,
-            listeners,
-            eureka_bridge: Arc::default(),
-            webhook,
-            dns_responses: ResponseCounts::default(),
-            tls: config.tls.clone(),
-            audit,
-            connections,
-            connections_max: acceptor.limit.max(),
-            memory_pressure,
-            accepts_plain_text,
-            task_failures: Arc::default(),
-            stop,
-        };
-        let admin = Admin::new(context.clone());
+        let disk = DiskUsageMeter::new(storage.path().to_owned());
+        let raft = start::start(replica_config, storage, peers.clone(), dispatcher)?;
 
-        let closing = CancellationToken::new();
-        let stepped_back = CancellationToken::new();
-        let tasks = Supervisor::new(closing.clone(), Arc::clone(&context.task_failures));
-        background::start(&tasks, &context, &admin, forwarder);
-        let limit = (context.peers.clone(), Arc::clone(&acceptor.limit));
-        tasks.restarting("reserved-connections", &limit, |(peers, limit)| {
-            upkeep::reserve_for_replicas(peers, limit)
-        });
-        tasks.restarting("memory", &pressure, move |pressure| {
-            memory_overload::watch_memory(memory_limit, pressure)
-        });
-        let state = (context.clone(), markers, stepped_back.clone());
-        tasks.restarting(
-            "second-registry",
-            &state,
-            |(context, markers, stepped_back)| step_back::follow(context, markers, stepped_back),
+        // Start the other parts. Each gets the handles of those that it needs.
+        let tasks = Supervisor::new(closing.clone(), Arc::default());
+        let (tls, data_dir) = (config.tls.as_deref(), config.data_dir.clone());
+        let cluster = Cluster::start(&tasks, raft, peers, disk, startup, stop);
+        let callers = Callers::start(&tasks, &cluster, stores, tls, data_dir, is_restart);
+        instances.start(&tasks, &cluster, &callers, forwarder);
+        let net = Net::start(&tasks, acceptor, address, ports.addresses(), &cluster.peers);
+        let monitor = Monitor::start(
+            &tasks, &cluster, &callers, &instances, &net, timeline, webhook,
         );
-        let configured = config.members.iter().filter(|(id, _)| **id != config.id);
-        let configured = configured.map(|(_, address)| address).chain(&config.join);
-        let state = (context.clone(), Vec::from_iter(configured.cloned()));
-        tasks.restarting("configured-peers", &state, |(context, addresses)| {
-            configured_peers::check(context, addresses)
-        });
-        tasks.self_stopping(
-            "callers-file",
-            upkeep::save_callers(context.clone(), config.data_dir.clone()),
+        let prometheus = config.prometheus.clone();
+        let operations = Operations::start(
+            &tasks, &cluster, &callers, &instances, &net, &monitor, prometheus,
         );
-        let (health, stop) = (context.handle.health(), context.stop.clone());
-        let revoked = context.tls.as_ref().map(|tls| tls.credentials.revoked());
-        tasks.self_stopping(
-            "watch-streams",
-            Arc::clone(&context.server_state).run(health, revoked, stop),
-        );
-        if let Some(xds) = xds {
-            tasks.self_stopping("xds", xds.run(acceptor.clone(), context.clone()));
-        }
-        if let Some(dns) = dns {
-            tasks.self_stopping(
-                "dns",
-                dns.serve(context.clone(), acceptor.admission.refusals.clone()),
-            );
-        }
-        if let Some(eureka) = eureka {
-            tasks.self_stopping("eureka", eureka.run(acceptor.clone(), context.clone()));
-        }
-        let api = routes::api(context.clone(), admin.clone(), config.console);
-        if let Some(http) = http {
-            let metrics = Metrics {
-                context: context.clone(),
-                admin: admin.clone(),
-                admission: Arc::clone(&acceptor.admission),
-                dropped_log_lines: config.dropped_log_lines,
-            };
-            let mut hosts = config.http_hosts;
-            hosts.extend(advertised.rsplit_once(':').map(|(host, _)| host.to_owned()));
-            tasks.self_stopping(
-                "http",
-                http.serve(routes::http_port(api.clone(), metrics, hosts)),
-            );
-        }
-        let server = main_port::serve(
-            listener,
-            acceptor,
-            context.clone(),
-            admin,
-            routes::main_port(api),
-            closing.clone(),
-        );
-        let server = tokio::spawn(tasks.stop_at_panic("main-port", Box::pin(server)));
+        let stepped_back = watch_for_other_clusters(&tasks, &cluster, &config, markers);
+        let parts = Parts {
+            cluster,
+            callers,
+            instances,
+            net,
+            monitor,
+            operations,
+        };
+        let server = ports.serve(&tasks, &parts, listener, &config, closing.clone());
         Ok(Node {
-            address,
-            context,
+            parts,
             data_dir: config.data_dir,
             stepped_back,
             closing,
@@ -415,25 +220,25 @@ impl Node {
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.parts.net.address
     }
 
     /// The addresses of the other protocols, with the ports that the system chose.
     pub fn listeners(&self) -> Listeners {
-        self.context.listeners
+        self.parts.net.listeners
     }
 
     /// Waits until this replica serves views: it has caught up, and after a restore instances had
     /// time to register.
     pub async fn ready(&self) -> Result<(), String> {
-        let handle = &self.context.handle;
+        let handle = &self.parts.cluster.raft;
         handle
             .wait_for_health(|health| health.has_caught_up || !health.is_live())
             .await;
         if let Some(reason) = self.failure() {
             return Err(reason);
         }
-        if let Some(at) = self.context.settles_at {
+        if let Some(at) = self.parts.cluster.settles_at {
             sleep_until(at).await;
         }
         Ok(())
@@ -442,8 +247,8 @@ impl Node {
     /// Waits until the replica stops because of a fatal error. Returns the error.
     pub async fn failed(&self) -> String {
         let (mut status, mut fatal) = (
-            self.context.handle.status(),
-            self.context.task_failures.fatal(),
+            self.parts.cluster.raft.status(),
+            self.tasks.failures().fatal(),
         );
         tokio::select! {
             _ = status.wait_for(|status| status.fatal.is_some()) => {}
@@ -455,8 +260,8 @@ impl Node {
 
     /// The fatal error of Raft or of an essential task.
     fn failure(&self) -> Option<String> {
-        let of_raft = self.context.handle.status().borrow().fatal.clone();
-        of_raft.or_else(|| self.context.task_failures.fatal().borrow().clone())
+        let of_raft = self.parts.cluster.raft.status().borrow().fatal.clone();
+        of_raft.or_else(|| self.tasks.failures().fatal().borrow().clone())
     }
 
     /// Waits until this replica must return to an older cluster that still knows it. Then shut it
@@ -470,13 +275,13 @@ impl Node {
     pub async fn shutdown(self) {
         info!("stopping");
         let fatal = self.failure();
-        self.context.poller.stopping();
-        let losses = self.context.poller.to_keep();
-        self.context.stop.cancel();
+        self.parts.callers.poller.stopping();
+        let losses = self.parts.callers.poller.to_keep();
+        self.parts.cluster.stop.cancel();
         if let Some(error) = fatal {
-            self.context.poller.report_failure(error).await;
+            self.parts.callers.poller.report_failure(error).await;
         }
-        self.context.handle.shutdown().await;
+        self.parts.cluster.raft.shutdown().await;
         self.closing.cancel();
         let abort = self.server.abort_handle();
         if timeout(DRAIN_TIMEOUT, self.server).await.is_err() {
@@ -485,24 +290,82 @@ impl Node {
         }
         self.tasks.wait().await;
         callers_file::write(&self.data_dir, &losses);
-        self.context.audit.flush().await;
+        self.parts.net.audit.flush().await;
     }
 }
 
-async fn open_dns(address: SocketAddr) -> Result<DnsServer, NodeError> {
-    let bound = DnsServer::bind(address).await;
-    bound.map_err(|source| NodeError::Listen { address, source })
+fn open_storage(config: &Config, has_log: bool) -> Result<Storage, StorageError> {
+    // The file of callers shows that the directory was in use, so its log is lost.
+    if !has_log && config.data_dir.join(CALLERS_FILE).exists() {
+        return Err(StorageError::NoLog {
+            path: config.data_dir.clone(),
+            found: CALLERS_FILE.to_owned(),
+        });
+    }
+    Storage::open(
+        &config.data_dir,
+        Identity::of_new(config.id, rand::random()),
+    )
 }
 
-fn own(storage: &Storage, address: &str, dialer: Dialer) -> LocalReplica {
+fn acceptor(config: &Config, callers: &Arc<ConnectedCallers>) -> Result<Acceptor, NodeError> {
+    let memory_limit =
+        (config.memory_limit).or_else(|| memory_overload::system_limit("/".as_ref()));
+    Ok(Acceptor {
+        limit: Arc::new(ConnectionLimit::new(raise_file_limit(), memory_limit)),
+        admission: Arc::new(Admission::new(
+            memory_limit,
+            Arc::clone(callers),
+            routes::methods(),
+        )),
+        tls: config.tls.clone(),
+        connections: OpenConnections::default(),
+        audit: match &config.audit {
+            Some(path) => Audit::start(path.clone()).map_err(NodeError::Audit)?,
+            None => Audit::default(),
+        },
+    })
+}
+
+/// This replica, as it presents itself to the others. `bound` is the address of the main port.
+fn local_replica(config: &Config, storage: &Storage, bound: SocketAddr) -> LocalReplica {
     let identity = storage.identity();
+    // With port 0 the system chooses the port, and others need the real one.
+    let address = match config.advertise() {
+        chosen if chosen.ends_with(":0") => bound.to_string(),
+        advertised => advertised.to_owned(),
+    };
     LocalReplica {
         id: identity.replica_id,
         cluster_id: identity.cluster_id,
         contact: Member {
-            address: address.to_owned(),
+            address,
             disk_id: identity.disk_id,
         },
-        dialer,
+        dialer: Dialer(config.tls.clone()),
     }
+}
+
+/// Starts the checks for a second cluster that was founded by mistake. Returns a token that is
+/// cancelled when this replica must return to the first one.
+fn watch_for_other_clusters(
+    tasks: &Supervisor,
+    cluster: &Arc<Cluster>,
+    config: &Config,
+    markers: MarkerFiles,
+) -> CancellationToken {
+    let stepped_back = CancellationToken::new();
+    let state = (Arc::clone(cluster), markers, stepped_back.clone());
+    tasks.restarting(
+        "second-registry",
+        &state,
+        |(cluster, markers, stepped_back)| step_back::follow(cluster, markers, stepped_back),
+    );
+    let others = config.members.iter().filter(|(id, _)| **id != config.id);
+    let addresses = others.map(|(_, address)| address).chain(&config.join);
+    let state = (Arc::clone(cluster), Vec::from_iter(addresses.cloned()));
+    tasks.restarting("configured-peers", &state, |(cluster, addresses)| {
+        configured_peers::check(cluster, addresses)
+    });
+    stepped_back
 }

@@ -11,6 +11,7 @@
 //! known as soon as an entry of a later term is applied.
 
 pub mod apply_listener;
+pub mod backup;
 pub mod conf_change;
 pub mod config;
 pub mod entry;

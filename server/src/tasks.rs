@@ -110,6 +110,10 @@ impl Supervisor {
         })
     }
 
+    pub(crate) fn failures(&self) -> &Arc<TaskFailures> {
+        &self.failures
+    }
+
     /// Waits until all tasks have ended.
     pub(crate) async fn wait(&self) {
         self.tasks.close();

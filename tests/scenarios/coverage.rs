@@ -22,8 +22,8 @@ use trimtab_registry::route::{WHOLE, Weights};
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::{Identity, Reason};
 use trimtab_registry::view::ServiceView;
-use trimtab_server::views::encode::encode_view;
-use trimtab_server::views::fallback::Coverage;
+use trimtab_server::callers::views::encode::encode_view;
+use trimtab_server::callers::views::fallback::Coverage;
 use trimtab_tests::simulated_caller::{Attempts, Caller, ConnectionState, Outcome};
 
 const SERVICE: &str = "catalog";

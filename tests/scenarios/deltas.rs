@@ -21,8 +21,8 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::text::{Identity, Reason};
 use trimtab_server::api::grpc::watch_protocol::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
-use trimtab_server::views::encode::encode_view;
-use trimtab_server::views::store::Views;
+use trimtab_server::callers::views::encode::encode_view;
+use trimtab_server::callers::views::store::Views;
 
 /// A change of the service, or a read by the caller.
 #[derive(Clone, Debug)]

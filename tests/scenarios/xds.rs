@@ -1,5 +1,5 @@
-//! xDS over real sockets. The tests send the messages of the clients themselves. `cli/tests/interop`
-//! has real clients.
+//! xDS over real sockets. The tests send the messages of the clients themselves.
+//! `cli/tests/interop` has real clients.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use trimtab_proto::xds::load_stats::v3::{
 use trimtab_proto::xds::v1::RouteConfiguration;
 use trimtab_server::api::xds::names::Type;
 use trimtab_server::callers::callers_file;
-use trimtab_server::replica::context::NEW_FOR;
+use trimtab_server::cluster::NEW_FOR;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 

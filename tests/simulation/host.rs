@@ -18,9 +18,10 @@ use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::state::Registry;
 use trimtab_server::api::grpc::watch_protocol::WatchStream;
-use trimtab_server::callers::connected::Callers;
-use trimtab_server::lease::LeaseSettings;
-use trimtab_server::load::reports::Reports;
+use trimtab_server::callers::connected::ConnectedCallers;
+use trimtab_server::callers::reports::totals::Reports;
+use trimtab_server::callers::views::store::Views;
+use trimtab_server::instances::lease::LeaseSettings;
 use trimtab_server::raft::config::ReplicaConfig;
 use trimtab_server::raft::entry::encode_command;
 use trimtab_server::raft::error::FatalError;
@@ -37,7 +38,6 @@ use trimtab_server::raft::storage::records::Identity;
 use trimtab_server::raft::storage::store::Storage;
 use trimtab_server::raft::traits::ReplicaStorage as _;
 use trimtab_server::raft::transport::Report;
-use trimtab_server::views::store::Views;
 
 use self::controller::ControllerLoop;
 use self::observer::{Observer, SimulatedLessor};
@@ -155,7 +155,7 @@ pub(crate) struct Host {
     disk_id: u64,
     incarnation: u64,
     observer: Observer,
-    callers: Arc<Callers>,
+    callers: Arc<ConnectedCallers>,
     reports: Reports,
     rollouts: ControllerLoop,
     streams: BTreeMap<u64, WatchStream>,

@@ -19,10 +19,10 @@ use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
+use trimtab_server::callers::views::encode::encode_view;
 use trimtab_server::raft::conf_change::change_of;
 use trimtab_server::raft::entry::command_of;
 use trimtab_server::raft::membership::Members;
-use trimtab_server::views::encode::encode_view;
 
 use crate::host::AppliedRound;
 use crate::lost_registry::{self, Former};

@@ -14,7 +14,7 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
-use trimtab_server::views::encode::encode_view;
+use trimtab_server::callers::views::encode::encode_view;
 
 use crate::callers::CallerAction;
 use crate::fleet::Instance;

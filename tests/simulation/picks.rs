@@ -331,7 +331,7 @@ impl World {
             return;
         };
         if let Some(before) = before {
-            let bytes = trimtab_server::views::encode::encode_view(before)
+            let bytes = trimtab_server::callers::views::encode::encode_view(before)
                 .update
                 .view;
             view.route = View::decode(bytes).ok().and_then(|before| before.route);

@@ -15,7 +15,7 @@ use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::Move;
 use trimtab_registry::route::WHOLE;
-use trimtab_server::load::reports::Subject;
+use trimtab_server::callers::reports::totals::Subject;
 
 pub(crate) use self::checks::RolloutLedger;
 use crate::packet::{Call, Node, Packet, Request};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trimtab_registry::name::ServiceName;
-use trimtab_server::lease::LeaseSettings;
+use trimtab_server::instances::lease::LeaseSettings;
 use trimtab_server::raft::membership::Member;
 
 use crate::callers::{Caller, CallerAction};

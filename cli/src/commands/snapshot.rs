@@ -10,8 +10,8 @@ use std::io;
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use trimtab_server::backup::error::BackupError;
-use trimtab_server::backup::file::SnapshotFile;
+use trimtab_server::raft::backup::error::BackupError;
+use trimtab_server::raft::backup::file::SnapshotFile;
 use trimtab_server::raft::storage::error::StorageError;
 
 use self::inspect::InspectArgs;

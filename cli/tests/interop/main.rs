@@ -1,4 +1,5 @@
-//! Tests of third-party clients against real replicas: grpcio, grpc-js, grpc-go, grpc-java, Envoy and
+//! Tests of third-party clients against real replicas: grpcio, grpc-js, grpc-go, grpc-java, Envoy
+//! and
 //! `dig`. The client crate of Trimtab runs beside them.
 //!
 //! `cli/tests/interop/install` installs the clients. Scenarios add rows to the table in

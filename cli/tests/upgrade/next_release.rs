@@ -79,7 +79,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "            Command::Shift(asked) | Command::ForceShift(asked) =>",
     ),
     (
-        "server/src/admin/changes.rs",
+        "server/src/operations/changes.rs",
         "Command::Shift(command), dry_run",
         "match command.change.reason.as_str() {
             \"force\" => Command::ForceShift(command),

@@ -9,7 +9,7 @@ use trimtab_admin::AdminClient;
 use trimtab_client::Error;
 use trimtab_client::registry::Replicas as Addresses;
 use trimtab_proto::v1::StatusResponse;
-use trimtab_server::backup::format;
+use trimtab_server::raft::backup::format;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::harness::Harness;

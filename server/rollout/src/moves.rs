@@ -213,8 +213,8 @@ fn table(situation: &Situation<'_>) -> Decided {
         return wait(wait_limit(plan), Finding::new(Cause::Analysis, message));
     }
 
-    // 7. None of these. A step back ends when the service has been healthy for some minutes, and any
-    // other step when its time is over.
+    // 7. None of these. A step back ends when the service has been healthy for some minutes, and
+    // any other step when its time is over.
     if is_stepped_back && (is_above_repeated_bake || !rollout.has_shipped) {
         let (reason, settling) = (&past.step_back_reason, describe_time(plan, SETTLING));
         if past.healthy_intervals >= SETTLING {
@@ -295,8 +295,8 @@ impl Findings {
 }
 
 impl Situation<'_> {
-    /// The reason of the first signal with this classification. A service does not count while only its
-    /// control does harm, because each wait would prolong that.
+    /// The reason of the first signal with this classification. A service does not count while only
+    /// its control does harm, because each wait would prolong that.
     pub(crate) fn find(&self, classification: Classification) -> Option<Finding> {
         let mut services = self
             .services

@@ -9,6 +9,7 @@ mod lease_cache;
 pub mod peer;
 pub(crate) mod reflection;
 pub mod registration;
+mod revoked_updates;
 pub(crate) mod rollouts;
 pub(crate) mod routing;
 pub(crate) mod sources;

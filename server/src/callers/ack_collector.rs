@@ -11,13 +11,13 @@ use trimtab_proto::v1::Dependency;
 use trimtab_registry::name::ServiceName;
 
 use crate::callers::cluster_acks::ClusterAcks;
-use crate::callers::connected::Callers;
+use crate::callers::connected::ConnectedCallers;
 use crate::callers::poller::Poller;
+use crate::callers::views::encoded_view::ack_after;
 use crate::callers::wait_after_loss::Loss;
 use crate::long_work;
 use crate::raft::transport::Peers;
 use crate::raft::transport::query::ASK_TIMEOUT;
-use crate::views::encoded_view::ack_after;
 
 /// Time that a replica with few callers waits for their acks before it answers with the current
 /// state.
@@ -29,7 +29,7 @@ const LONG_LIST: usize = 50_000;
 #[derive(Debug)]
 pub struct AckCollector {
     started: Instant,
-    callers: Arc<Callers>,
+    callers: Arc<ConnectedCallers>,
     poller: Arc<Poller>,
     peers: Peers,
     /// Held while a long list is built. Each takes a thread and up to hundreds of megabytes, and
@@ -40,7 +40,7 @@ pub struct AckCollector {
 impl AckCollector {
     pub fn new(
         started: Instant,
-        callers: Arc<Callers>,
+        callers: Arc<ConnectedCallers>,
         poller: Arc<Poller>,
         peers: Peers,
     ) -> AckCollector {
@@ -75,7 +75,7 @@ impl AckCollector {
         self.merge(self.own_counts(services, &revisions), answers)
     }
 
-    /// The sums of [`Callers::dependencies`] at the replicas that answer.
+    /// The sums of [`ConnectedCallers::dependencies`] at the replicas that answer.
     pub async fn dependencies(&self, service: &ServiceName) -> Vec<Dependency> {
         let request = AcksRequest {
             dependencies_of: service.to_string(),

@@ -2,23 +2,66 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use prost::Message as _;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 use trimtab_proto::internal::v1::CallersFile;
 
+use crate::callers::Callers;
 use crate::callers::wait_after_loss::Loss;
+use crate::raft::storage::files::CALLERS_FILE;
 use crate::raft::storage::private_files::replace_file;
-
-/// Name of the file in the data directory.
-pub const FILE_NAME: &str = "callers";
 
 const CHECKSUM_BYTES: usize = 8;
 
+/// How often the replica checks whether its callers changed.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// A replica with very many callers saves them at most this part of the time.
+const SAVE_PART: u32 = 10;
+
+/// Writes the numbers of callers to the data directory when they change. They are read after a
+/// restart.
+pub(super) async fn keep_current(callers: Arc<Callers>, data_dir: PathBuf) {
+    // A data directory with this file and without a log counts as damaged.
+    let mut status = callers.cluster.raft.status();
+    let caught_up = async { status.wait_for(|status| status.caught_up).await.is_ok() };
+    if callers.cluster.stop.run_until_cancelled(caught_up).await != Some(true) {
+        return;
+    }
+    let mut written = None;
+    loop {
+        let began = Instant::now();
+        let (poller, directory) = (Arc::clone(&callers.poller), data_dir.clone());
+        let save = move || {
+            let losses = poller.to_keep();
+            if written.as_ref() != Some(&losses) {
+                write(&directory, &losses);
+            }
+            losses
+        };
+        // Not cancelled: the last numbers are written when this task has ended.
+        written = spawn_blocking(save).await.ok();
+        let pause = sleep(SAVE_INTERVAL.max(began.elapsed() * SAVE_PART));
+        if callers
+            .cluster
+            .stop
+            .run_until_cancelled(pause)
+            .await
+            .is_none()
+        {
+            return;
+        }
+    }
+}
+
 /// Reads the file. The result is empty if the file is missing or damaged.
 pub fn read(directory: &Path) -> Vec<Loss> {
-    let path = directory.join(FILE_NAME);
+    let path = directory.join(CALLERS_FILE);
     let read = fs::read(&path).and_then(|bytes| {
         decode(&bytes).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "it is damaged"))
     });
@@ -36,7 +79,7 @@ pub fn write(directory: &Path, losses: &[Loss]) {
     let payload = CallersFile { losses }.encode_to_vec();
     let mut bytes = trimtab_proto::checksum(&payload).to_le_bytes().to_vec();
     bytes.extend(payload);
-    if let Err(error) = replace_file(&directory.join(FILE_NAME), &bytes) {
+    if let Err(error) = replace_file(&directory.join(CALLERS_FILE), &bytes) {
         warn!(%error, "cannot save the numbers of callers");
     }
 }
@@ -60,7 +103,7 @@ mod tests {
     #[test]
     fn file_is_read_whole_or_not_at_all() {
         let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join(FILE_NAME);
+        let path = directory.path().join(CALLERS_FILE);
         assert_eq!(read(directory.path()), []);
         let mut loss = Loss {
             replica: 2,

@@ -65,10 +65,10 @@ pub enum Protocol {
 }
 
 #[derive(Debug)]
-pub struct Callers {
+pub struct ConnectedCallers {
     table: Mutex<Table>,
     changed: watch::Sender<u64>,
-    /// For each [`Protocol`], whether a caller was refused since [`Callers::take_shed`].
+    /// For each [`Protocol`], whether a caller was refused since [`ConnectedCallers::take_shed`].
     shed: [AtomicBool; 2],
 }
 
@@ -189,9 +189,9 @@ impl Caller {
     }
 }
 
-impl Default for Callers {
-    fn default() -> Callers {
-        Callers {
+impl Default for ConnectedCallers {
+    fn default() -> ConnectedCallers {
+        ConnectedCallers {
             table: Mutex::default(),
             changed: watch::Sender::new(0),
             shed: Default::default(),
@@ -199,7 +199,7 @@ impl Default for Callers {
     }
 }
 
-impl Callers {
+impl ConnectedCallers {
     /// Changes when a caller comes or goes, and when the lowest acknowledged revision of a service
     /// changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
@@ -327,7 +327,7 @@ impl Callers {
         self.shed[protocol as usize].store(true, Ordering::Release);
     }
 
-    /// Whether [`Callers::record_shed`] was called since the last call of this.
+    /// Whether [`ConnectedCallers::record_shed`] was called since the last call of this.
     pub fn take_shed(&self, protocol: Protocol) -> bool {
         self.shed[protocol as usize].swap(false, Ordering::AcqRel)
     }
@@ -400,7 +400,7 @@ impl Callers {
     }
 
     /// Whether all callers of these services have confirmed `revision`, on each of their streams.
-    /// [`Callers::confirmations`] counts a caller with two streams once.
+    /// [`ConnectedCallers::confirmations`] counts a caller with two streams once.
     pub fn all_confirmed(&self, services: &[ServiceName], revision: u64) -> bool {
         let table = self.lock();
         let mut lowest = services

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
 
-use crate::callers::connected::{Callers, Protocol};
+use crate::callers::connected::{ConnectedCallers, Protocol};
 use crate::callers::counts::CallerCounts;
 use crate::callers::lost_callers::{Answer, LostCallers};
 use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
@@ -23,7 +23,7 @@ pub struct Poller {
     /// Random id of this run of the process.
     run: u64,
     started: Instant,
-    callers: Arc<Callers>,
+    callers: Arc<ConnectedCallers>,
     peers: Peers,
     status: watch::Receiver<ConsensusStatus>,
     lost: Mutex<LostCallers>,
@@ -38,7 +38,7 @@ impl Poller {
         status: watch::Receiver<ConsensusStatus>,
         started: Instant,
         lost: LostCallers,
-        callers: Arc<Callers>,
+        callers: Arc<ConnectedCallers>,
         peers: Peers,
     ) -> Poller {
         Poller {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Deserialize;
 
-use crate::webhook_sender::BodyFormat;
+use crate::monitor::webhook::sender::BodyFormat;
 
 use super::eureka::ServicePattern;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::admission::limits::BACKLOG;
+use crate::net::admission::limits::BACKLOG;
 
 /// Binds the address without listening.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {

@@ -14,10 +14,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::admission::limits::{
+use crate::auth::client_connection::ClientConnection;
+use crate::net::admission::limits::{
     self, CONNECTIONS_PER_REPLICA_HOST, HANDSHAKES_MIN, REPLICA_HOSTS_MAX,
 };
-use crate::auth::client_connection::ClientConnection;
 use crate::net::eviction_pool::{EvictionPool, Owner, Permit, wait_for_evicted};
 
 /// Minimum time between two warnings about refused connections.

@@ -10,9 +10,9 @@ use std::task::{Context, Poll, ready};
 
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::admission::connection::Connection;
-use crate::admission::limits::{CATCH_UP_TIMEOUT, UNRESPONSIVE_TIMEOUT};
-use crate::replica::pressure_level::MemoryPressure;
+use crate::net::admission::connection::Connection;
+use crate::net::admission::limits::{CATCH_UP_TIMEOUT, UNRESPONSIVE_TIMEOUT};
+use crate::net::admission::pressure_level::MemoryPressure;
 
 /// Fails the writes of a socket that takes no bytes. The ping of HTTP/2 does not close such a
 /// connection, because it first sends the reason.
@@ -26,7 +26,7 @@ pub(super) struct UnresponsiveTimeout {
 /// Returns when memory is critical, and the client has had too many unsent responses for a while.
 /// So an idle connection is never closed.
 pub(super) async fn must_be_cut_off(connection: &Connection) {
-    let mut pressure = connection.admission.pressure.clone();
+    let mut pressure = connection.admission.pressure.subscribe();
     let is_critical = |pressure: &MemoryPressure| *pressure == MemoryPressure::Critical;
     while pressure.wait_for(is_critical).await.is_ok() {
         let was_slow = connection.unsent.is_excessive();
@@ -81,18 +81,19 @@ impl UnresponsiveTimeout {
 mod tests {
     use std::sync::Arc;
 
-    use tokio::sync::watch;
+    
     use tokio::time::timeout;
 
     use super::*;
-    use crate::admission::connection::Admission;
-    use crate::admission::limits::UNSENT_BYTES_MAX;
     use crate::auth::client_connection::ClientConnection;
+    use crate::net::admission::connection::Admission;
+    use crate::net::admission::limits::UNSENT_BYTES_MAX;
 
     #[tokio::test(start_paused = true)]
     async fn client_is_cut_off_only_if_it_is_slow_and_memory_is_critical() {
-        let (pressure, receiver) = watch::channel(MemoryPressure::Critical);
-        let admission = Arc::new(Admission::new(None, receiver, Arc::default()));
+        let admission = Arc::new(Admission::new(None, Arc::default(), Vec::new()));
+        let pressure = admission.pressure.clone();
+        pressure.send_replace(MemoryPressure::Critical);
         let client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
         let connection = admission.connect(Arc::new(client));
         let is_cut_off = async || {

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 use trimtab_tls::Identity;
 
-use crate::admission::limits::EVICTION_TIMEOUT;
+use crate::net::admission::limits::EVICTION_TIMEOUT;
 
 #[derive(Debug)]
 pub(crate) struct EvictionPool {

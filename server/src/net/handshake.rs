@@ -8,10 +8,10 @@ use tokio_util::either::Either;
 use tracing::debug;
 use trimtab_tls::accept::{AcceptOptions, RefusedClient, ServerStream, accept, client_chain};
 
-use crate::admission::limits::HANDSHAKE_TIMEOUT;
 use crate::audit::{Audit, ClientRequest};
 use crate::auth::client_connection::ClientConnection;
 use crate::auth::tls_settings::TlsSettings;
+use crate::net::admission::limits::HANDSHAKE_TIMEOUT;
 use crate::net::port::Port;
 
 /// `None`: it failed, or took too long.

@@ -14,14 +14,14 @@ use tower::ServiceExt as _;
 use tracing::{debug, warn};
 use trimtab_tls::accept::ServerStream;
 
-use crate::admission::connection::Connection;
-use crate::admission::limits::{
+use crate::net::admission::connection::Connection;
+use crate::net::admission::limits::{
     HEAD_BYTES_MAX, IDLE_TIMEOUT, PING_INTERVAL, RECEIVE_WINDOW_BYTES, SEND_BUFFER_BYTES,
     STREAMS_MAX, UNRESPONSIVE_TIMEOUT, XDS_STREAMS_MAX,
 };
-use crate::admission::quota::Quota;
-use crate::admission::respond::Protocols;
-use crate::admission::stack::stack;
+use crate::net::admission::quota::Quota;
+use crate::net::admission::respond::Protocols;
+use crate::net::admission::stack::stack;
 use crate::net::port::Port;
 use crate::net::raft_runtime;
 use crate::net::socket::Socket;

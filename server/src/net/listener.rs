@@ -15,13 +15,13 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use trimtab_tls::accept::ServerStream;
 
-use crate::admission::connection::Admission;
-use crate::admission::limits::{PING_INTERVAL, TCP_KEEPALIVE_TIME};
-use crate::admission::refusal::Close;
 use crate::audit::Audit;
 use crate::auth::client_connection::ClientConnection;
 use crate::auth::open_connections::{Entry, OpenConnections};
 use crate::auth::tls_settings::TlsSettings;
+use crate::net::admission::connection::Admission;
+use crate::net::admission::limits::{PING_INTERVAL, TCP_KEEPALIVE_TIME};
+use crate::net::admission::refusal::Close;
 use crate::net::connection_limit::ConnectionLimit;
 use crate::net::cut_off_slow_clients;
 use crate::net::eviction_pool::Permit;

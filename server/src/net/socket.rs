@@ -16,8 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use self::opening::{Opening, Progress};
-use crate::admission::limits::{FIRST_REQUEST_TIMEOUT, GREETING_TIMEOUT};
-use crate::admission::refusal::{Close, Refusals};
+use crate::net::admission::limits::{FIRST_REQUEST_TIMEOUT, GREETING_TIMEOUT};
+use crate::net::admission::refusal::{Close, Refusals};
 use crate::net::cut_off_slow_clients::UnresponsiveTimeout;
 
 mod opening;
@@ -191,7 +191,7 @@ mod tests {
     use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
-    use crate::admission::limits::UNRESPONSIVE_TIMEOUT;
+    use crate::net::admission::limits::UNRESPONSIVE_TIMEOUT;
 
     fn connection<S>(socket: S) -> Socket<S> {
         Socket::new(socket, Refusals::default())

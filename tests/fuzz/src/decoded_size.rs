@@ -3,7 +3,7 @@
 use prost::Message as _;
 use prost_types::value::Kind;
 use prost_types::{ListValue, Value};
-use trimtab_server::admission::decoded_size::{Shape, check};
+use trimtab_server::net::admission::decoded_size::{Shape, check};
 
 use crate::Target;
 

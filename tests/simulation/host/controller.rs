@@ -11,7 +11,7 @@ use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
 use trimtab_rollout::{Controller, Decision, TICK};
-use trimtab_server::load::reports::Subject;
+use trimtab_server::callers::reports::totals::Subject;
 use trimtab_server::raft::entry::encode_command;
 use trimtab_server::raft::request::Input;
 

@@ -12,11 +12,11 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::state::Registry;
-use trimtab_server::lease::lessor_task::CHECK_INTERVAL;
-use trimtab_server::lease::{LeaseSettings, LeaseTime, Lessor};
+use trimtab_server::callers::views::store::Views;
+use trimtab_server::instances::lease::lessor_task::CHECK_INTERVAL;
+use trimtab_server::instances::lease::{LeaseSettings, LeaseTime, Lessor};
 use trimtab_server::raft::apply_listener::ApplyListener;
 use trimtab_server::raft::status::ConsensusStatus;
-use trimtab_server::views::store::Views;
 
 use crate::planted::Planted;
 

@@ -18,12 +18,12 @@ use trimtab_registry::revision::Position;
 use trimtab_server::api::grpc::watch_protocol::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
 use trimtab_server::callers::cluster_acks::ClusterAcks;
+use trimtab_server::cluster::NEW_FOR;
 use trimtab_server::raft::conf_change::Change;
 use trimtab_server::raft::error::{FatalError, ProposeError};
 use trimtab_server::raft::membership::{Record, cluster_id};
 use trimtab_server::raft::request::{Answer, Input};
 use trimtab_server::raft::serving::Serving;
-use trimtab_server::replica::context::NEW_FOR;
 
 use super::Host;
 use crate::packet::{Call, Confirmed, Node, Observed, Packet, Reply, Request, RouteRead, Tally};

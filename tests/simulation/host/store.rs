@@ -8,13 +8,13 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
+use trimtab_server::callers::views::store::Views;
 use trimtab_server::raft::entry::command_of;
 use trimtab_server::raft::storage::error::StorageError;
 use trimtab_server::raft::storage::records::{LogPosition, SnapshotFile};
 use trimtab_server::raft::storage::recovery::Saved;
 use trimtab_server::raft::storage::store::{Round, Storage};
 use trimtab_server::raft::traits::ReplicaStorage;
-use trimtab_server::views::store::Views;
 
 use super::observer::publish;
 use crate::disk::Disk;

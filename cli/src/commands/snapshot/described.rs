@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
-use trimtab_server::backup::data_dir::{Damage, StoppedReplica};
-use trimtab_server::backup::file::SnapshotFile;
-use trimtab_server::backup::summary::summarize;
+use trimtab_server::raft::backup::data_dir::{Damage, StoppedReplica};
+use trimtab_server::raft::backup::file::SnapshotFile;
+use trimtab_server::raft::backup::summary::summarize;
 use trimtab_server::raft::entry::State;
 
 use crate::output::format::{format_count, format_time};

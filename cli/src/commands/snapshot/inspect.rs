@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use trimtab_server::backup::data_dir::StoppedReplica;
+use trimtab_server::raft::backup::data_dir::StoppedReplica;
 
 use super::described::Described;
 use super::{failure, read_file};

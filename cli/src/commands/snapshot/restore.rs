@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
-use trimtab_server::backup::restore::{REVISION_JUMP, RestoreOptions, SETTLE, restore};
-use trimtab_server::backup::summary::{Summary, summarize};
 use trimtab_server::config::DEFAULT_LISTEN;
 use trimtab_server::config::addresses::check_address;
+use trimtab_server::raft::backup::restore::{REVISION_JUMP, RestoreOptions, SETTLE, restore};
+use trimtab_server::raft::backup::summary::{Summary, summarize};
 
 use super::described::{Described, contents};
 use super::{failure, read_file};

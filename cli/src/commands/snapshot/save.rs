@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use trimtab_admin::AdminClient;
-use trimtab_server::backup::data_dir::{Damage, StoppedReplica};
-use trimtab_server::backup::format;
+use trimtab_server::raft::backup::data_dir::{Damage, StoppedReplica};
+use trimtab_server::raft::backup::format;
 use trimtab_server::raft::entry::encode_state;
 
 use super::described::Described;

@@ -4,9 +4,9 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 
-use trimtab_server::backup::atomic_file::AtomicFile;
-use trimtab_server::backup::error::BackupError;
-use trimtab_server::backup::file::SnapshotFile;
+use trimtab_server::raft::backup::atomic_file::AtomicFile;
+use trimtab_server::raft::backup::error::BackupError;
+use trimtab_server::raft::backup::file::SnapshotFile;
 
 use super::failure;
 use crate::error::{CliError, ExitCode};

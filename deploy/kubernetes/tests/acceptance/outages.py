@@ -63,7 +63,7 @@ def update_without_sync(run):
 
 
 def two_syncs(run):
-    """The times of a takeover are only reported. Tests in server/src/replica/sources.rs assert them in simulated time."""
+    """The times of a takeover are only reported. Tests in server/src/instances/sources.rs assert them in simulated time."""
 
     def set_capacity(capacity):
         kubectl(f"--namespace shop annotate --overwrite pod marker trimtab/capacity={capacity}")

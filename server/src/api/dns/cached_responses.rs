@@ -100,7 +100,7 @@ impl CachedResponses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::views::fallback::testing::Catalog;
+    use crate::callers::views::fallback::testing::Catalog;
 
     fn at(millis: u64) -> Duration {
         Duration::from_millis(millis)

@@ -9,7 +9,7 @@ use trimtab_registry::name::GroupName;
 use trimtab_registry::view::ServiceView;
 
 use crate::api::dns::srv::{self, Candidate, Recipient, Selection};
-use crate::views::fallback::{Coverage, CoveredGroup};
+use crate::callers::views::fallback::{Coverage, CoveredGroup};
 
 /// Maximum number of addresses in a response. 8 of either family fit into every UDP response.
 pub const ADDRESSES_MAX: usize = 8;

@@ -16,15 +16,15 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 use trimtab_registry::name::ServiceName;
 
-use crate::admission::limits::DNS_QUERY_BYTES_MAX;
-use crate::admission::refusal::Refusals;
+use crate::api::Parts;
 use crate::api::dns::cached_responses::{CachedResponses, TTL};
 use crate::api::dns::records::ServiceRecords;
 use crate::api::dns::response::{Response, Zone};
 use crate::api::dns::srv::Recipient;
 use crate::api::dns::{tcp, udp};
 use crate::callers::connected::{ConnectionId, DNS};
-use crate::replica::context::Context;
+use crate::net::admission::limits::DNS_QUERY_BYTES_MAX;
+use crate::net::admission::refusal::Refusals;
 
 /// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A
 /// client that needs more records retries over TCP.
@@ -69,12 +69,12 @@ impl DnsServer {
         self.address
     }
 
-    pub(crate) async fn serve(self, context: Context, refusals: Refusals) {
+    pub(crate) async fn serve(self, parts: Parts, refusals: Refusals) {
         let address = Some(self.address.ip()).filter(|ip| !ip.is_unspecified());
-        let stop = context.stop.clone();
+        let stop = parts.cluster.stop.clone();
         let handler = Arc::new(Handler {
             address,
-            context,
+            parts,
             resolvers: Mutex::default(),
             building: Mutex::default(),
         });
@@ -100,7 +100,7 @@ type SizeMax = fn(&Message) -> u16;
 #[derive(Debug)]
 struct Handler {
     address: Option<IpAddr>,
-    context: Context,
+    parts: Parts,
     resolvers: Mutex<Resolvers>,
     /// Locked while records are built: for a large service this takes milliseconds, and each change
     /// needs it only once.
@@ -122,9 +122,9 @@ impl Handler {
         if !resolvers.cached.responded(self.now(), service, &latest) {
             return Some(latest);
         }
-        let callers = &self.context.callers;
+        let callers = &self.parts.callers.connected;
         let connection = *resolvers.connection.get_or_insert_with(|| {
-            let id = self.context.id;
+            let id = self.parts.cluster.id;
             let name = format!("answers are kept for {} s", TTL.as_secs());
             callers.connect(format!("dns-{id}"), name, DNS.to_owned())
         });
@@ -140,7 +140,7 @@ impl Handler {
     }
 
     fn latest(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
-        let published = self.context.views.latest(service);
+        let published = self.parts.callers.views.latest(service);
         let view = &published.present()?.view;
         let known = || {
             let last = self.resolvers().cached.latest(service);
@@ -167,7 +167,7 @@ impl Handler {
 
     /// Sends the acks of resolvers whose older responses have expired.
     fn confirm_expired(&self) {
-        let (views, callers) = (&self.context.views, &self.context.callers);
+        let (views, callers) = (&self.parts.callers.views, &self.parts.callers.connected);
         let mut resolvers = self.resolvers();
         let Some(connection) = resolvers.connection else {
             return;
@@ -189,7 +189,7 @@ impl Handler {
     }
 
     fn now(&self) -> Duration {
-        self.context.started.elapsed()
+        self.parts.cluster.started.elapsed()
     }
 
     fn resolvers(&self) -> MutexGuard<'_, Resolvers> {
@@ -215,15 +215,15 @@ impl Handler {
             return refused(ResponseCode::Refused);
         }
         // After SERVFAIL, resolvers ask another replica.
-        if (self.context.require_serving())
-            .and_then(|()| self.context.require_settled())
+        if (self.parts.cluster.require_serving())
+            .and_then(|()| self.parts.cluster.require_settled())
             .is_err()
         {
             return refused(ResponseCode::ServFail);
         }
         let zone = Zone {
             address: self.address,
-            revision: self.context.views.revision(),
+            revision: self.parts.callers.views.revision(),
         };
         let (name, wanted) = (query.name(), query.query_type());
         let find = |service: &ServiceName| self.find(service);
@@ -258,7 +258,11 @@ impl Handler {
 
         let response = self.respond(&request, recipient);
         let outcome = [("outcome", response.outcome())];
-        self.context.dns_responses.get_or_create(&outcome).inc();
+        self.parts
+            .callers
+            .dns_responses
+            .get_or_create(&outcome)
+            .inc();
         message.metadata.response_code = response.code;
         message.metadata.truncation = response.is_truncated;
         message.metadata.authoritative = matches!(

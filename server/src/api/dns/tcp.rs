@@ -14,8 +14,8 @@ use hickory_server::server::TimeoutStream;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::admission::limits::DNS_CONNECTIONS_MAX;
-use crate::admission::refusal::{Close, Refusals};
+use crate::net::admission::limits::DNS_CONNECTIONS_MAX;
+use crate::net::admission::refusal::{Close, Refusals};
 use crate::net::eviction_pool::{EvictionPool, Owner};
 
 /// Time after which an idle connection is closed.

@@ -32,9 +32,9 @@ use trimtab_registry::name::ServiceName;
 
 use super::instance_info::{Envelope, InstanceInfo, InstanceStatus};
 use super::mapping;
+use crate::api::Parts;
 use crate::config::eureka::{ServicePattern, any_matches};
 use crate::long_work;
-use crate::replica::context::Context;
 
 /// The metadata of forwarded registrations. They are not imported.
 const FORWARDED_KEY: &str = "trimtab.forwarded";
@@ -74,7 +74,7 @@ pub(super) enum Forward {
 
 #[derive(Debug)]
 pub(super) struct Bridge {
-    context: Context,
+    parts: Parts,
     upstream: Upstream,
     import: Vec<ServicePattern>,
     queue: mpsc::Sender<(Forward, Key)>,
@@ -97,14 +97,14 @@ pub(super) struct Upstream {
 impl Bridge {
     /// Returns the bridge, and the task that it needs.
     pub(super) fn new(
-        context: Context,
+        parts: Parts,
         upstream: Upstream,
         import: Vec<ServicePattern>,
     ) -> (Arc<Bridge>, impl Future<Output = ()>) {
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
         let imported = ArcSwapOption::new(import.is_empty().then(Arc::default));
         let bridge = Arc::new(Bridge {
-            context,
+            parts,
             upstream,
             import,
             queue,
@@ -150,8 +150,9 @@ impl Bridge {
         let app = service.as_str().to_ascii_uppercase();
         let path = format!("{app}/{}", utf8_percent_encode(&key.1, ESCAPED));
         let found = self
-            .context
-            .handle
+            .parts
+            .cluster
+            .raft
             .registry()
             .service(service)
             .and_then(|found| found.instance(&id).cloned());
@@ -201,8 +202,10 @@ impl Bridge {
                 .map(|error| error.to_string())
                 .or(write_error);
             let error = error.map(|error| format!("{}: {error}", self.upstream.url));
-            let before =
-                std::mem::replace(&mut self.context.eureka_bridge.lock().error, error.clone());
+            let before = std::mem::replace(
+                &mut self.parts.instances.eureka_bridge.lock().error,
+                error.clone(),
+            );
             if error.is_some() && error != before {
                 warn!(error, "the bridge to the old Eureka fails");
             }
@@ -243,7 +246,7 @@ impl Bridge {
         imported
             .values_mut()
             .for_each(|instances| instances.sort_by(|a, b| a.id().cmp(b.id())));
-        self.context.eureka_bridge.lock().imported = imported
+        self.parts.instances.eureka_bridge.lock().imported = imported
             .iter()
             .map(|(service, instances)| (service.clone(), instances.len()))
             .collect();

@@ -12,7 +12,6 @@ use http::HeaderMap;
 use http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, COOKIE, SET_COOKIE, USER_AGENT,
 };
-use http::request::Parts;
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tonic::Status;
@@ -24,13 +23,13 @@ use super::first_minute::{FirstMinute, MINUTE};
 use super::format::Format;
 use super::list::{self, List};
 use super::mapping::is_of_eureka;
-use crate::admission::http_error::HttpError;
+use crate::api::Parts;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::eureka::Audience;
 use crate::callers::eureka::fetch::{CallerId, Fetch, Scope, Version};
 use crate::config::eureka::{EurekaSettings, any_matches};
 use crate::long_work;
-use crate::replica::context::Context;
+use crate::net::admission::http_error::HttpError;
 
 const COOKIE_PREFIX: &str = "trimtab-caller=";
 
@@ -61,7 +60,7 @@ pub(super) enum Wanted {
 /// The list of one audience. It is updated when a caller asks.
 #[derive(Debug)]
 pub(super) struct Feed {
-    context: Context,
+    parts: Parts,
     audience: Audience,
     settings: EurekaSettings,
     bridge: Option<Arc<Bridge>>,
@@ -89,7 +88,7 @@ struct Cookie {
 
 impl Feed {
     pub(super) fn new(
-        context: Context,
+        parts: Parts,
         audience: Audience,
         settings: EurekaSettings,
         bridge: Option<Arc<Bridge>>,
@@ -102,7 +101,7 @@ impl Feed {
             encoded: HashMap::new(),
         });
         Feed {
-            context,
+            parts,
             audience,
             settings,
             bridge,
@@ -114,11 +113,11 @@ impl Feed {
     pub(super) async fn respond(
         &self,
         client: &ClientConnection,
-        request: &Parts,
+        request: &http::request::Parts,
         wanted: &Wanted,
     ) -> Response {
         // Read before the lock, so that the requests that wait for it share one update.
-        let newest = self.context.handle.registry().applied().index;
+        let newest = self.parts.cluster.raft.registry().applied().index;
         let mut state = self.state.lock().await;
         self.update(&mut state, newest);
 
@@ -166,9 +165,12 @@ impl Feed {
             number: cookie.caller,
             name,
         };
-        self.context
-            .callers
-            .record_fetch(self.context.started.elapsed(), self.audience, id, fetch);
+        self.parts.callers.connected.record_fetch(
+            self.parts.cluster.started.elapsed(),
+            self.audience,
+            id,
+            fetch,
+        );
         let cookie = format!(
             "{COOKIE_PREFIX}{:x}.{:x}.{:x}; Path=/",
             cookie.caller, cookie.list, cookie.sequence
@@ -187,29 +189,30 @@ impl Feed {
     /// `is_new`: the client is known to have no list, so any list is better than none. `is_empty`:
     /// no instance of Eureka is listed.
     fn check(&self, fetch: &Fetch, name: &str, is_new: bool, is_empty: bool) -> Result<(), Status> {
-        let context = &self.context;
-        context.require_caught_up()?;
+        let parts = &self.parts;
+        parts.cluster.require_caught_up()?;
         if is_new {
             return Ok(());
         }
         let refuse = |reason| Err(Status::unavailable(format!("{reason}; keep the last list")));
-        if context.possibly_stale() {
+        if parts.cluster.possibly_stale() {
             return refuse("this replica has no leader, so its list may be old");
         }
         if fetch.returned.is_some() {
             return Ok(());
         }
-        let has_this_list = !fetch.has_cookie && context.callers.has_served(self.audience, name);
+        let has_this_list =
+            !fetch.has_cookie && parts.callers.connected.has_served(self.audience, name);
         if fetch.has_list() && !has_this_list {
             self.first_minute.note_earlier_client();
         }
         // In a new installation no client has an older list, so none needs to wait.
         let may_be_incomplete = is_empty || self.first_minute.has_earlier_clients();
-        if may_be_incomplete && self.first_minute.is_running(context) {
+        if may_be_incomplete && self.first_minute.is_running(parts) {
             return refuse("this cluster is new, and gives instances a minute to register");
         }
         let bridge = self.bridge.as_ref();
-        if context.started.elapsed() < MINUTE
+        if parts.cluster.started.elapsed() < MINUTE
             && bridge.is_some_and(|bridge| bridge.imported().is_none())
         {
             return refuse("this replica has not read the old Eureka yet");
@@ -227,7 +230,7 @@ impl Feed {
         if state.revision.0 >= newest && !has_imported {
             return;
         }
-        let (registry, sequence) = (self.context.handle.registry(), state.list.sequence);
+        let (registry, sequence) = (self.parts.cluster.raft.registry(), state.list.sequence);
         let listed = BTreeSet::from_iter(state.list.services().cloned());
         let changed = registry
             .services()
@@ -265,8 +268,9 @@ impl Feed {
             state.encoded.clear();
         }
         if state.list.services().ne(&listed) {
-            self.context
+            self.parts
                 .callers
+                .connected
                 .set_listed(self.audience, state.list.services().cloned().collect());
         }
     }

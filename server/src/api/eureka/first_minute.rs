@@ -11,7 +11,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::mapping::is_of_eureka;
-use crate::replica::context::Context;
+use crate::api::Parts;
+use crate::wall_clock;
 
 /// Two of Spring's keepalives.
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
@@ -34,17 +35,17 @@ impl FirstMinute {
     }
 
     /// Call it only after the replica has caught up.
-    pub(super) fn is_running(&self, context: &Context) -> bool {
+    pub(super) fn is_running(&self, parts: &Parts) -> bool {
         let end = *self
             .end
-            .get_or_init(|| Instant::now() + MINUTE.saturating_sub(age(context)));
+            .get_or_init(|| Instant::now() + MINUTE.saturating_sub(age(parts)));
         Instant::now() < end
     }
 }
 
 /// How long this cluster has had instances of Eureka's API, as far as its history shows.
-fn age(context: &Context) -> Duration {
-    let registry = context.handle.registry();
+fn age(parts: &Parts) -> Duration {
+    let registry = parts.cluster.raft.registry();
     let services = registry
         .services()
         .filter(|service| service.instances().any(|instance| is_of_eureka(instance)));
@@ -52,11 +53,12 @@ fn age(context: &Context) -> Duration {
         .flat_map(|service| service.history())
         .map(|change| change.at_ms)
         .min();
-    let age =
-        Duration::from_millis(oldest_ms.map_or(0, |at_ms| context.now_ms().saturating_sub(at_ms)));
-    match context.settles_at {
+    let age = Duration::from_millis(
+        oldest_ms.map_or(0, |at_ms| wall_clock::now_ms().saturating_sub(at_ms)),
+    );
+    match parts.cluster.settles_at {
         // The history is that of the snapshot.
-        Some(_) => age.min(context.started.elapsed()),
+        Some(_) => age.min(parts.cluster.started.elapsed()),
         None => age,
     }
 }

@@ -20,7 +20,7 @@ use trimtab_registry::view::ServiceView;
 use super::format::Format;
 use super::instance_info::{Action, InstanceInfo, InstanceStatus};
 use super::{mapping, slots};
-use crate::views::fallback::Coverage;
+use crate::callers::views::fallback::Coverage;
 
 /// A client that is further behind fetches the full list, which is encoded only once.
 const CHANGES_MAX: usize = 4_096;

@@ -18,12 +18,13 @@ use super::bridge::{Bridge, Forward};
 use super::first_minute::FirstMinute;
 use super::instance_info::{InstanceInfo, InstanceStatus};
 use super::mapping::{self, is_of_eureka};
+use crate::api::Parts;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 use crate::auth::own_hosts::OwnHosts;
 use crate::config::eureka::{ServicePattern, any_matches};
-use crate::replica::context::Context;
-use crate::replica::errors::{from_invalid, unexpected_outcome};
+use crate::errors::{from_invalid, unexpected_outcome};
+use crate::wall_clock;
 
 /// Tells the drains of this API from those of operators.
 const DRAIN_REASON: &str = "its status was set by Eureka's API";
@@ -34,7 +35,7 @@ const PLAIN_TEXT_LATER_MS: u64 = 1 << 44;
 
 #[derive(Debug)]
 pub(super) struct Registrar {
-    pub(super) context: Context,
+    pub(super) parts: Parts,
     pub(super) plain_text: Vec<ServicePattern>,
     pub(super) first_minute: Arc<FirstMinute>,
     pub(super) bridge: Option<Arc<Bridge>>,
@@ -75,11 +76,11 @@ impl Registrar {
 impl Target<'_> {
     /// Registers the instance. A client also sends each new status in this way.
     pub(super) async fn register(&self, info: &InstanceInfo) -> Result<(), Status> {
-        let context = self.context();
+        let parts = self.parts();
         self.client.require_service(&self.service)?;
         let mut command = mapping::to_command(info).map_err(from_invalid)?;
-        context.handle.room_for(1)?;
-        context.handle.read_barrier().await?;
+        parts.cluster.raft.room_for(1)?;
+        parts.cluster.raft.read_barrier().await?;
         let before = self.local();
         self.check_registration(&command, before.as_deref()).await?;
         if let Some(keys) = command.instance.metadata.get(mapping::DROPPED_KEY) {
@@ -121,9 +122,13 @@ impl Target<'_> {
                 status: DeclaredStatus::Draining,
                 reason: Reason::shortened("the application reports that it is not UP"),
                 sequence: 0,
-                at_ms: context.now_ms(),
+                at_ms: wall_clock::now_ms(),
             };
-            context.handle.propose(Command::SetStatus(status)).await?;
+            parts
+                .cluster
+                .raft
+                .propose(Command::SetStatus(status))
+                .await?;
         }
         self.end_earlier_drain(info).await?;
         self.forward(Forward::Change);
@@ -136,9 +141,9 @@ impl Target<'_> {
         status: InstanceStatus,
         last_dirty_timestamp: i64,
     ) -> Result<(), Status> {
-        let context = self.context();
+        let parts = self.parts();
         self.client.require_service(&self.service)?;
-        context.require_caught_up()?;
+        parts.cluster.require_caught_up()?;
         let Some(instance) = self.local() else {
             self.registrar.first_minute.note_earlier_client();
             return Err(self.unknown());
@@ -151,9 +156,10 @@ impl Target<'_> {
         if is_up_again || (!is_down && last_dirty_timestamp > stored.last_dirty_timestamp) {
             return Err(self.unknown());
         }
-        let renewed = context
+        let renewed = parts
+            .instances
             .keepalives
-            .renew(&context.handle, vec![instance.lease_key(&self.service)])
+            .renew(&parts.cluster.raft, vec![instance.lease_key(&self.service)])
             .await;
         if !renewed
             .map_err(|error| Status::unavailable(error.to_string()))?
@@ -169,12 +175,13 @@ impl Target<'_> {
         let lease = self.for_change().await?.lease_key(&self.service);
         let command = Deregister {
             lease,
-            at_ms: self.context().now_ms(),
+            at_ms: wall_clock::now_ms(),
             identity: self.client.proven()?,
             exit_code: None,
         };
-        self.context()
-            .handle
+        self.parts()
+            .cluster
+            .raft
             .propose(Command::Deregister(command))
             .await?;
         self.forward(Forward::Change);
@@ -210,7 +217,7 @@ impl Target<'_> {
 
     /// The instance, also if it gets no calls.
     pub(super) fn get(&self) -> Result<InstanceInfo, Status> {
-        self.context().require_caught_up()?;
+        self.parts().cluster.require_caught_up()?;
         let instance = self.local().filter(|instance| is_of_eureka(instance));
         let instance = instance.ok_or_else(|| self.unknown())?;
         let overridden = if instance.force_drained {
@@ -229,7 +236,7 @@ impl Target<'_> {
         command: &Register,
         before: Option<&Instance>,
     ) -> Result<(), Status> {
-        let (context, new) = (self.context(), &command.instance);
+        let (parts, new) = (self.parts(), &command.instance);
         // A client without TLS must not keep an id from one with a certificate.
         let protected =
             before.filter(|before| self.client.identity().is_none() || !came_as_plain_text(before));
@@ -240,15 +247,16 @@ impl Target<'_> {
         let takes_address =
             |other: &Arc<Instance>| *other.address() == new.address && !came_as_plain_text(other);
         if self.is_plain_text()
-            && context
-                .handle
+            && parts
+                .cluster
+                .raft
                 .registry()
                 .service(&self.service)
                 .is_some_and(|service| service.instances().any(takes_address))
         {
             return Err(self.denial("an instance with a certificate has this address"));
         }
-        if self.client.is_expired() && !self.registrar.first_minute.is_running(context) {
+        if self.client.is_expired() && !self.registrar.first_minute.is_running(parts) {
             let unchanged = before
                 .filter(|before| (before.address(), before.group()) == (&new.address, &new.group));
             self.check_host(unchanged.ok_or_else(|| {
@@ -257,7 +265,8 @@ impl Target<'_> {
             })?)
             .await?;
         }
-        context
+        parts
+            .cluster
             .size_refusal(&self.service, &new.group)
             .map_or(Ok(()), |reason| Err(Status::resource_exhausted(reason)))
     }
@@ -269,12 +278,12 @@ impl Target<'_> {
             && OwnHosts::of(self.client, &[new.address.as_str()])
                 .await
                 .contains(&new.address);
-        command.at_ms = self.context().now_ms();
+        command.at_ms = wall_clock::now_ms();
         let batch = RegisterBatch {
             first: command,
             others: Vec::new(),
         };
-        match self.context().handle.propose(batch.into()).await? {
+        match self.parts().cluster.raft.propose(batch.into()).await? {
             Outcome::Registered { lease, .. } => Ok(lease),
             other => Err(unexpected_outcome(&other)),
         }
@@ -283,21 +292,19 @@ impl Target<'_> {
     /// These instances cannot report the route of a lost cluster. The oldest release is the best
     /// guess.
     fn guess_route(&self, command: &Register, info: &InstanceInfo) -> Option<KnownRoute> {
-        let registry = self.context().handle.registry();
+        let registry = self.parts().cluster.raft.registry();
         let mut others = registry
             .service(&self.service)
             .into_iter()
             .flat_map(|service| service.instances());
-        let may_guess = self.registrar.first_minute.is_running(self.context())
+        let may_guess = self.registrar.first_minute.is_running(self.parts())
             && info.status == InstanceStatus::Up
             && (!self.is_plain_text() || others.all(|other| came_as_plain_text(other)));
         // Spring sets `lastDirtyTimestamp` to the present before it registers again.
         let times = [info.last_updated_timestamp, info.last_dirty_timestamp]
             .into_iter()
             .filter(|at_ms| *at_ms > 0);
-        let since_ms = times
-            .min()
-            .map_or(self.context().now_ms(), i64::unsigned_abs);
+        let since_ms = times.min().map_or(wall_clock::now_ms(), i64::unsigned_abs);
         let since_ms = since_ms.min(PLAIN_TEXT_LATER_MS)
             + PLAIN_TEXT_LATER_MS * u64::from(self.is_plain_text());
         may_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
@@ -319,7 +326,7 @@ impl Target<'_> {
     }
 
     fn drain_reason(&self) -> Option<String> {
-        let registry = self.context().handle.registry();
+        let registry = self.parts().cluster.raft.registry();
         let (_, drain) = registry
             .service(&self.service)?
             .drains()
@@ -334,7 +341,7 @@ impl Target<'_> {
                 identity: self.client.proven()?,
             },
             reason: Reason::parse(reason).map_err(from_invalid)?,
-            at_ms: self.context().now_ms(),
+            at_ms: wall_clock::now_ms(),
             // Also the last ready instance. It could report DOWN as well.
             force: true,
             ..Change::default()
@@ -346,8 +353,9 @@ impl Target<'_> {
             expected: None,
             change,
         };
-        self.context()
-            .handle
+        self.parts()
+            .cluster
+            .raft
             .propose(Command::AdjustInstance(command))
             .await?;
         Ok(())
@@ -356,7 +364,7 @@ impl Target<'_> {
     /// The current instance, if the client may change it.
     async fn for_change(&self) -> Result<Arc<Instance>, Status> {
         self.client.require_service(&self.service)?;
-        self.context().handle.read_barrier().await?;
+        self.parts().cluster.raft.read_barrier().await?;
         let instance = self.local().ok_or_else(|| self.unknown())?;
         self.check_owner(&instance)?;
         self.check_host(&instance).await?;
@@ -392,8 +400,9 @@ impl Target<'_> {
     }
 
     fn local(&self) -> Option<Arc<Instance>> {
-        self.context()
-            .handle
+        self.parts()
+            .cluster
+            .raft
             .registry()
             .service(&self.service)?
             .instance(&self.id)
@@ -406,8 +415,8 @@ impl Target<'_> {
         }
     }
 
-    fn context(&self) -> &Context {
-        &self.registrar.context
+    fn parts(&self) -> &Parts {
+        &self.registrar.parts
     }
 
     fn is_plain_text(&self) -> bool {

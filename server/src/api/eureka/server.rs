@@ -14,7 +14,6 @@ use axum::{Extension, Router};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::header::{CONTENT_LENGTH, LOCATION, ORIGIN};
-use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode};
 use serde::Deserialize;
 use tokio::net::TcpListener;
@@ -29,16 +28,16 @@ use super::format::Format;
 use super::instance_info::{InstanceInfo, InstanceStatus};
 use super::mapping;
 use super::registration::Registrar;
-use crate::admission::http_error::HttpError;
+use crate::api::Parts;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::eureka::Audience;
 use crate::config::eureka::EurekaSettings;
+use crate::errors::from_invalid;
+use crate::net::admission::http_error::HttpError;
 use crate::net::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
-use crate::replica::context::Context;
-use crate::replica::errors::from_invalid;
 
 /// How often acks are updated.
 const TICK: Duration = Duration::from_millis(250);
@@ -89,16 +88,16 @@ impl EurekaServer {
     }
 
     /// Serves until the replica stops.
-    pub(crate) async fn run(self, acceptor: Acceptor, context: Context) {
+    pub(crate) async fn run(self, acceptor: Acceptor, parts: Parts) {
         info!(address = %self.address, "serving Eureka's API");
         let (settings, first_minute) = (self.settings, Arc::default());
         let (bridge, bridging) = self
             .upstream
-            .map(|upstream| Bridge::new(context.clone(), upstream, settings.import.clone()))
+            .map(|upstream| Bridge::new(parts.clone(), upstream, settings.import.clone()))
             .unzip();
         let feed = |audience| {
             Feed::new(
-                context.clone(),
+                parts.clone(),
                 audience,
                 settings.clone(),
                 bridge.clone(),
@@ -112,30 +111,30 @@ impl EurekaServer {
             trusted: feed(Audience::Trusted),
             plain_text: feed(Audience::PlainText),
             registrar: Registrar {
-                context: context.clone(),
+                parts: parts.clone(),
                 plain_text: settings.plain_text,
                 first_minute,
                 bridge,
             },
         };
         let background = async {
-            let tasks = async { tokio::join!(update_acks(&context), OptionFuture::from(bridging)) };
-            context.stop.run_until_cancelled(tasks).await;
+            let tasks = async { tokio::join!(update_acks(&parts), OptionFuture::from(bridging)) };
+            parts.cluster.stop.run_until_cancelled(tasks).await;
             sleep(STOP_WITHIN).await;
         };
         tokio::select! {
-            () = acceptor.serve(self.listener, port, routes(api).into(), Handle::current(), context.stop.clone()) => {}
+            () = acceptor.serve(self.listener, port, routes(api).into(), Handle::current(), parts.cluster.stop.clone()) => {}
             () = background => {}
         }
     }
 }
 
-async fn update_acks(context: &Context) {
+async fn update_acks(parts: &Parts) {
     loop {
         sleep(TICK).await;
-        context.callers.expire_polling(
-            context.started.elapsed(),
-            context.handle.registry().applied().index,
+        parts.callers.connected.expire_polling(
+            parts.cluster.started.elapsed(),
+            parts.cluster.raft.registry().applied().index,
         );
     }
 }
@@ -206,7 +205,12 @@ async fn explain(method: Method, mut response: Response) -> Response {
 }
 
 impl Api {
-    async fn fetch(&self, client: &ClientConnection, request: &Parts, wanted: Wanted) -> Response {
+    async fn fetch(
+        &self,
+        client: &ClientConnection,
+        request: &http::request::Parts,
+        wanted: Wanted,
+    ) -> Response {
         let feed = match client.subject {
             Subject::EurekaPlainText => &self.plain_text,
             _ => &self.trusted,
@@ -215,11 +219,11 @@ impl Api {
     }
 }
 
-async fn all(api: Shared, client: Client, request: Parts) -> Response {
+async fn all(api: Shared, client: Client, request: http::request::Parts) -> Response {
     api.fetch(&client, &request, Wanted::All).await
 }
 
-async fn delta(api: Shared, client: Client, request: Parts) -> Response {
+async fn delta(api: Shared, client: Client, request: http::request::Parts) -> Response {
     api.fetch(&client, &request, Wanted::Delta).await
 }
 
@@ -227,7 +231,7 @@ async fn application(
     api: Shared,
     client: Client,
     Path(app): Path<String>,
-    request: Parts,
+    request: http::request::Parts,
 ) -> Result<Response, HttpError> {
     let service = mapping::service(&app).map_err(from_invalid)?;
     Ok(api
@@ -240,7 +244,7 @@ async fn vip(
     api: Shared,
     client: Client,
     Path(name): Path<String>,
-    request: Parts,
+    request: http::request::Parts,
 ) -> Result<Response, HttpError> {
     let service = mapping::service(&name).map_err(from_invalid)?;
     Ok(api.fetch(&client, &request, Wanted::Vip(service)).await)

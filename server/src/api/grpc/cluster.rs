@@ -12,20 +12,20 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::text::Identity;
 
-use crate::admin::Admin;
-use crate::admin::members::{FORWARDED_FOR, Requester};
-use crate::admin::save_snapshot::SnapshotStream;
+use crate::api::Parts;
 use crate::auth::client_connection::ClientConnection;
-use crate::replica::errors::from_invalid;
+use crate::cluster::members::{FORWARDED_FOR, Requester};
+use crate::cluster::save_snapshot::SnapshotStream;
+use crate::errors::from_invalid;
 
 #[derive(Debug)]
 pub(crate) struct ClusterService {
-    admin: Admin,
+    parts: Parts,
 }
 
 impl ClusterService {
-    pub(crate) fn new(admin: Admin) -> ClusterService {
-        ClusterService { admin }
+    pub(crate) fn new(parts: Parts) -> ClusterService {
+        ClusterService { parts }
     }
 }
 
@@ -35,21 +35,21 @@ impl Cluster for ClusterService {
         &self,
         _request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        Ok(Response::new(self.admin.cluster_status().await))
+        Ok(Response::new(self.parts.monitor.cluster_status().await))
     }
 
     async fn get_replica_id(
         &self,
         _request: Request<GetReplicaIdRequest>,
     ) -> Result<Response<GetReplicaIdResponse>, Status> {
-        Ok(Response::new(self.admin.get_replica_id()))
+        Ok(Response::new(self.parts.monitor.get_replica_id()))
     }
 
     async fn list_clients(
         &self,
         request: Request<ListClientsRequest>,
     ) -> Result<Response<ListClientsResponse>, Status> {
-        let response = self.admin.list_clients(request.into_inner()).await;
+        let response = self.parts.monitor.list_clients(request.into_inner()).await;
         Ok(Response::new(response))
     }
 
@@ -58,7 +58,11 @@ impl Cluster for ClusterService {
         request: Request<AddReplicaRequest>,
     ) -> Result<Response<AddReplicaResponse>, Status> {
         let client = requester(&request)?;
-        let response = self.admin.add_replica(client, request.into_inner()).await?;
+        let response = self
+            .parts
+            .cluster
+            .add_replica(client, request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -68,7 +72,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<PromoteReplicaResponse>, Status> {
         let client = requester(&request)?;
         let response = self
-            .admin
+            .parts
+            .cluster
             .promote_replica(client, request.into_inner())
             .await?;
         Ok(Response::new(response))
@@ -80,7 +85,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<RemoveReplicaResponse>, Status> {
         let client = requester(&request)?;
         let response = self
-            .admin
+            .parts
+            .cluster
             .remove_replica(client, request.into_inner())
             .await?;
         Ok(Response::new(response))
@@ -91,7 +97,10 @@ impl Cluster for ClusterService {
         request: Request<ReadmitReplicaRequest>,
     ) -> Result<Response<ReadmitReplicaResponse>, Status> {
         let client = requester(&request)?;
-        let response = self.admin.readmit_replica(client, request.into_inner());
+        let response = self
+            .parts
+            .cluster
+            .readmit_replica(client, request.into_inner());
         Ok(Response::new(response.await?))
     }
 
@@ -101,7 +110,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<TransferLeadershipResponse>, Status> {
         let client = requester(&request)?;
         let response = self
-            .admin
+            .parts
+            .cluster
             .transfer_leadership(client, request.into_inner())
             .await?;
         Ok(Response::new(response))
@@ -112,7 +122,11 @@ impl Cluster for ClusterService {
         request: Request<RevokeRequest>,
     ) -> Result<Response<RevokeResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?.proven()?;
-        let response = self.admin.revoke(client, request.into_inner()).await?;
+        let response = self
+            .parts
+            .operations
+            .revoke(client, request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -120,14 +134,14 @@ impl Cluster for ClusterService {
         &self,
         _request: Request<ListRevokedRequest>,
     ) -> Result<Response<ListRevokedResponse>, Status> {
-        Ok(Response::new(self.admin.list_revoked().await?))
+        Ok(Response::new(self.parts.operations.list_revoked().await?))
     }
 
     async fn test_webhook(
         &self,
         _request: Request<TestWebhookRequest>,
     ) -> Result<Response<TestWebhookResponse>, Status> {
-        Ok(Response::new(self.admin.test_webhook().await?))
+        Ok(Response::new(self.parts.monitor.test_webhook().await?))
     }
 
     type SaveSnapshotStream = SnapshotStream;
@@ -136,7 +150,11 @@ impl Cluster for ClusterService {
         &self,
         request: Request<SaveSnapshotRequest>,
     ) -> Result<Response<SnapshotStream>, Status> {
-        let response = self.admin.save_snapshot(request.into_inner()).await?;
+        let response = self
+            .parts
+            .cluster
+            .save_snapshot(request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 }

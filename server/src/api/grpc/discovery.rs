@@ -24,14 +24,14 @@ use trimtab_proto::v1::{
 use trimtab_registry::instance::Status as InstanceStatus;
 use trimtab_registry::name::ServiceName;
 
-use crate::admission::limits::READ_REQUEST_BYTES_MAX;
-use crate::admission::quota::{Permit, Resource};
+use crate::api::Parts;
 use crate::api::grpc::encoded_messages::{read_request, response, unary_response};
 use crate::api::grpc::watch_body::Session;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
-use crate::replica::context::Context;
-use crate::replica::errors::from_invalid;
+use crate::errors::from_invalid;
+use crate::net::admission::limits::READ_REQUEST_BYTES_MAX;
+use crate::net::admission::quota::{Permit, Resource};
 
 /// Maximum time for a replica to get all confirmed changes before a watch stream begins. Callers
 /// wait 2 seconds for the stream.
@@ -42,24 +42,24 @@ const STALE_FIELD: [u8; 2] = [3 << 3, 1];
 
 #[derive(Clone, Debug)]
 pub struct DiscoveryService {
-    context: Context,
+    parts: Parts,
 }
 
 impl DiscoveryService {
-    pub fn new(context: Context) -> DiscoveryService {
-        DiscoveryService { context }
+    pub(crate) fn new(parts: Parts) -> DiscoveryService {
+        DiscoveryService { parts }
     }
 
     async fn resolve(self, body: Body) -> Result<Bytes, Status> {
         let request: ResolveRequest = read_request(body, READ_REQUEST_BYTES_MAX).await?;
         let service = ServiceName::parse_ignoring_case(&request.service).map_err(from_invalid)?;
-        self.context.require_caught_up()?;
-        self.context.require_settled()?;
+        self.parts.cluster.require_caught_up()?;
+        self.parts.cluster.require_settled()?;
         if request.linearizable {
-            self.context.handle.read_barrier().await?;
+            self.parts.cluster.raft.read_barrier().await?;
         }
-        let possibly_stale = self.context.possibly_stale();
-        let first = self.context.views.latest(&service);
+        let possibly_stale = self.parts.cluster.possibly_stale();
+        let first = self.parts.callers.views.latest(&service);
         let is_known = request.known_revision == first.revision();
         let permit = match first.present() {
             Some(present) if !is_known => present.wait_for_lookups().await,
@@ -67,10 +67,10 @@ impl DiscoveryService {
         };
         let newest = permit
             .is_some()
-            .then(|| self.context.views.latest(&service));
+            .then(|| self.parts.callers.views.latest(&service));
         let published = newest.as_ref().unwrap_or(&first);
         let Some(present) = published.present() else {
-            return Err(self.context.unknown_service(&service));
+            return Err(self.parts.cluster.unknown_service(&service));
         };
         let revision = published.revision();
         if request.known_revision == revision && revision > 0 {
@@ -94,25 +94,25 @@ impl DiscoveryService {
     async fn watch(self, extensions: Extensions, body: Body) -> Result<Response<Body>, Status> {
         let client = ClientConnection::of(&extensions)?;
         let permit = Permit::for_stream(&extensions, Resource::Subscriptions);
-        self.context.require_caught_up()?;
-        self.context.require_settled()?;
-        let is_current = !self.context.possibly_stale() && {
-            let caught_up = timeout(CATCH_UP_TIMEOUT, self.context.handle.read_barrier());
+        self.parts.cluster.require_caught_up()?;
+        self.parts.cluster.require_settled()?;
+        let is_current = !self.parts.cluster.possibly_stale() && {
+            let caught_up = timeout(CATCH_UP_TIMEOUT, self.parts.cluster.raft.read_barrier());
             matches!(caught_up.await, Ok(Ok(_)))
         };
-        let session = Session::new(self.context, client, body, permit, is_current);
+        let session = Session::new(self.parts, client, body, permit, is_current);
         Ok(response(session))
     }
 
     async fn list_services(self, body: Body) -> Result<Bytes, Status> {
         let request: ListServicesRequest = read_request(body, READ_REQUEST_BYTES_MAX).await?;
-        self.context.require_caught_up()?;
+        self.parts.cluster.require_caught_up()?;
         let limit = match request.limit {
             0 => SERVICES_PER_PAGE_MAX,
             limit => limit.min(SERVICES_PER_PAGE_MAX),
         } as usize;
-        let possibly_stale = self.context.possibly_stale();
-        let page = self.context.handle.read(move |registry| {
+        let possibly_stale = self.parts.cluster.possibly_stale();
+        let page = self.parts.cluster.raft.read(move |registry| {
             let mut rest = registry.services_after(&request.after);
             convert::frame(&ListServicesResponse {
                 services: rest.by_ref().take(limit).map(summary).collect(),

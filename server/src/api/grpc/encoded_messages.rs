@@ -10,7 +10,7 @@ use tonic::body::Body;
 use tonic::{Status, Streaming};
 use trimtab_proto::v1::WatchRequest;
 
-use crate::admission::decoded_size::{CheckedDecoder, Shape};
+use crate::net::admission::decoded_size::{CheckedDecoder, Shape};
 
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 const OK: HeaderValue = HeaderValue::from_static("0");

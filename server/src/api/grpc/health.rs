@@ -13,7 +13,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::replica::context::Context;
+use crate::api::Parts;
 
 /// Maximum size of a request, in bytes. `Watch` keeps its request until the stream ends.
 const REQUEST_BYTES_MAX: usize = 1 << 10;
@@ -25,7 +25,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum HealthService {
     /// The replica has not created or joined a cluster yet.
     Bootstrapping,
-    Member(Box<Context>),
+    Member(Box<Parts>),
 }
 
 impl HealthService {
@@ -36,16 +36,16 @@ impl HealthService {
     /// The result of the check with this name. The protocol calls the name a service.
     fn status(&self, check: &str) -> ServingStatus {
         let ready = match self {
-            Self::Member(context) if context.require_ready().is_ok() => Some(context),
+            Self::Member(parts) if parts.cluster.require_ready().is_ok() => Some(parts),
             Self::Member(_) | Self::Bootstrapping => None,
         };
         let passes = match check {
             "liveness" => match self {
-                Self::Member(context) => context.handle.health().borrow().is_live(),
+                Self::Member(parts) => parts.cluster.raft.health().borrow().is_live(),
                 Self::Bootstrapping => true,
             },
             "" | "readiness" => ready.is_some(),
-            "quorum" => ready.is_some_and(|context| !context.possibly_stale()),
+            "quorum" => ready.is_some_and(|parts| !parts.cluster.possibly_stale()),
             _ => return ServingStatus::ServiceUnknown,
         };
         if passes {
@@ -65,10 +65,10 @@ impl HealthService {
             }
             match self {
                 Self::Bootstrapping => sleep(WATCH_INTERVAL).await,
-                Self::Member(context) if context.stop.is_cancelled() => return None,
-                Self::Member(context) => {
+                Self::Member(parts) if parts.cluster.stop.is_cancelled() => return None,
+                Self::Member(parts) => {
                     let interval = sleep(WATCH_INTERVAL);
-                    context.stop.run_until_cancelled(interval).await;
+                    parts.cluster.stop.run_until_cancelled(interval).await;
                 }
             }
         }

@@ -12,16 +12,16 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
-use crate::admin::revocation::RevokedUpdates;
-use crate::admission::quota::Permit;
+use crate::api::Parts;
 use crate::api::grpc::lease_cache::LeaseCache;
+use crate::api::grpc::revoked_updates::RevokedUpdates;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
-use crate::lease::keepalive::StreamId;
+use crate::errors::from_invalid;
+use crate::instances::lease::keepalive::StreamId;
+use crate::net::admission::quota::Permit;
 use crate::raft::health::Health;
 use crate::raft::serving::Serving;
-use crate::replica::context::Context;
-use crate::replica::errors::from_invalid;
 
 const LEASES_PER_RENEWAL_MAX: usize = 10_000;
 
@@ -30,7 +30,7 @@ const REQUESTS_TOGETHER_MAX: usize = 1_024;
 /// An open keepalive stream. When it is dropped because the connection broke, its leases are
 /// reported to the leader.
 pub(super) struct Session {
-    context: Context,
+    parts: Parts,
     client: Arc<ClientConnection>,
     /// For the leases of the stream.
     permit: Permit,
@@ -61,13 +61,14 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.client.set_served_certificate(None);
         let leases = self.leases.keys().cloned().collect();
-        let is_stopping = self.context.stop.is_cancelled();
+        let is_stopping = self.parts.cluster.stop.is_cancelled();
         // Otherwise the owner of an expired certificate could make all instances of its service
         // SUSPECT.
         let broken = !self.ended && !is_stopping && !self.client.is_expired();
         // Otherwise a client could fill the queue to the leader with invented leases.
         let broken = if broken { self.confirmed } else { 0 };
-        self.context
+        self.parts
+            .instances
             .keepalives
             .close_stream(self.id, leases, broken);
     }
@@ -75,22 +76,22 @@ impl Drop for Session {
 
 impl Session {
     pub(super) fn new(
-        context: Context,
+        parts: Parts,
         client: Arc<ClientConnection>,
         permit: Permit,
         requests: Streaming<KeepaliveRequest>,
     ) -> Session {
         Session {
-            id: context.keepalives.open_stream(),
-            notices: context.keepalives.notices(),
-            routes: context.keepalives.routes(),
+            id: parts.instances.keepalives.open_stream(),
+            notices: parts.instances.keepalives.notices(),
+            routes: parts.instances.keepalives.routes(),
             sent_routes: BTreeMap::new(),
             has_new_routes: false,
             sent_drained: None,
             has_new_drains: true,
-            revoked: RevokedUpdates::new(&context),
-            health: context.handle.health(),
-            context,
+            revoked: RevokedUpdates::new(&parts),
+            health: parts.cluster.raft.health(),
+            parts,
             client,
             permit,
             requests,
@@ -104,7 +105,7 @@ impl Session {
 
     /// The next answer; `None` after the end of the stream.
     pub(super) async fn next(&mut self) -> Option<Result<KeepaliveResponse, Status>> {
-        let (stop, leaving) = (self.context.stop.clone(), self.client.leaving.clone());
+        let (stop, leaving) = (self.parts.cluster.stop.clone(), self.client.leaving.clone());
         loop {
             if let Some(answer) = self.answers.pop_front() {
                 self.ended = answer.is_err();
@@ -138,7 +139,7 @@ impl Session {
                 // wakes.
                 Ok(()) = self.notices.changed(), if has_leases => {
                     let retire = self.newly_retiring();
-                    let reused = self.context.keepalives.with_reused_address(self.leases.keys());
+                    let reused = self.parts.instances.keepalives.with_reused_address(self.leases.keys());
                     let keepalive_now: Vec<LeaseRef> = reused.iter().map(convert::lease_ref).collect();
                     self.has_new_drains = true;
                     let drained = self.new_drains();
@@ -196,9 +197,10 @@ impl Session {
             let renewed = if keys.is_empty() {
                 Ok(Vec::new())
             } else {
-                self.context
+                self.parts
+                    .instances
                     .keepalives
-                    .renew(&self.context.handle, keys)
+                    .renew(&self.parts.cluster.raft, keys)
                     .await
             };
             match renewed {
@@ -228,7 +230,7 @@ impl Session {
                 "must have at most 10,000 entries; send several requests",
             )));
         }
-        let keepalives = &self.context.keepalives;
+        let keepalives = &self.parts.instances.keepalives;
         let moves = keepalives.moves();
         let begin = keys.len();
         let mut are_held = true;
@@ -269,7 +271,7 @@ impl Session {
 
     /// Adds the answers to `requests`, each with its lost leases.
     fn answer_all(&mut self, requests: Vec<KeepaliveRequest>, lost: &[LeaseKey]) {
-        self.context.keepalives.forget(lost);
+        self.parts.instances.keepalives.forget(lost);
         for key in lost {
             self.told_to_retire.remove(key);
             self.leases.remove(key);
@@ -301,14 +303,14 @@ impl Session {
 
     /// An answer with the id of the cluster and new routes.
     fn answer(&mut self) -> KeepaliveResponse {
-        let tls = self.context.tls.as_deref();
+        let tls = self.parts.net.tls.as_deref();
         // A replica that has started may lack the newest revocations.
-        let has_all = self.context.handle.status().borrow().caught_up;
+        let has_all = self.parts.cluster.raft.status().borrow().caught_up;
         KeepaliveResponse {
             revoked: has_all.then(|| self.revoked.next()).flatten(),
             allow_plain_text: tls.is_some_and(|tls| tls.allow_plain_text),
-            cluster_id: self.context.handle.cluster_id(),
-            restored_from: self.context.restored_from(),
+            cluster_id: self.parts.cluster.raft.cluster_id(),
+            restored_from: self.parts.cluster.restored_from(),
             routes: self.new_routes(),
             ..KeepaliveResponse::default()
         }
@@ -336,10 +338,10 @@ impl Session {
                 .collect();
             self.sent_routes.retain(|service, _| held.contains(service));
         }
-        let cluster = self.context.handle.cluster_id();
+        let cluster = self.parts.cluster.raft.cluster_id();
         let mut routes = Vec::new();
         for (service, sent) in &mut self.sent_routes {
-            let latest = self.context.views.latest(service);
+            let latest = self.parts.callers.views.latest(service);
             match latest.present().map(|published| &published.view) {
                 Some(view) if view.route_revision.0 != *sent => {
                     *sent = view.route_revision.0;
@@ -356,11 +358,11 @@ impl Session {
     /// All drained leases of this stream, if they differ from those that were sent last.
     fn new_drains(&mut self) -> Option<DrainedLeases> {
         // A replica that has started may lack the newest drains.
-        if !self.has_new_drains || !self.context.handle.status().borrow().caught_up {
+        if !self.has_new_drains || !self.parts.cluster.raft.status().borrow().caught_up {
             return None;
         }
         self.has_new_drains = false;
-        let drained = self.context.keepalives.drained(self.leases.keys());
+        let drained = self.parts.instances.keepalives.drained(self.leases.keys());
         if self.sent_drained.as_ref() == Some(&drained) {
             return None;
         }
@@ -371,7 +373,7 @@ impl Session {
 
     /// Leases of instances that have to retire. Each is returned once.
     fn newly_retiring(&mut self) -> Vec<LeaseRef> {
-        let retiring = self.context.keepalives.retiring(self.leases.keys());
+        let retiring = self.parts.instances.keepalives.retiring(self.leases.keys());
         retiring
             .into_iter()
             .filter(|key| self.told_to_retire.insert(key.clone()))

@@ -12,7 +12,7 @@ use trimtab_registry::rejection::Invalid;
 use crate::{convert, sparse_map};
 
 /// The number of moves between streams when this stream last got the lease; `None` for a new lease.
-/// See [`crate::lease::keepalive::KeepaliveStreams::hold`].
+/// See [`crate::instances::lease::keepalive::KeepaliveStreams::hold`].
 pub(super) type HeldAsOf = Option<u64>;
 
 #[derive(Debug, Default)]

@@ -21,23 +21,24 @@ use trimtab_registry::limits::OPEN_ROLLOUTS_MAX;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
-use crate::admin::alarms::{other_replicas, replica};
-use crate::admin::cluster_status::own_status;
-use crate::admin::{clients, rollouts};
+use crate::api::Parts;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
+use crate::errors::from_invalid;
+use crate::monitor::alarms::{other_replicas, replica};
+use crate::monitor::clients;
+use crate::monitor::cluster_status::own_status;
+use crate::monitor::rollouts;
 use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::error::DeliverError;
 use crate::raft::handle::sender::NamedSender;
 use crate::raft::other_clusters::OtherMember;
 use crate::raft::snapshot_receiver::SnapshotReceiver;
 use crate::raft::storage::records::Identity;
-use crate::replica::context::Context;
-use crate::replica::errors::from_invalid;
 
 #[derive(Debug)]
 pub struct PeerService {
-    context: Context,
+    parts: Parts,
     closing: CancellationToken,
     connection_limit: Arc<ConnectionLimit>,
 }
@@ -46,49 +47,54 @@ impl PeerService {
     /// Creates the service. `closing` ends it later than the client services, because a leadership
     /// transfer needs it.
     pub(crate) fn new(
-        context: Context,
+        parts: Parts,
         closing: CancellationToken,
         connection_limit: Arc<ConnectionLimit>,
     ) -> PeerService {
         PeerService {
-            context,
+            parts,
             closing,
             connection_limit,
         }
     }
 
     async fn answer(&self, query: Query) -> Result<Answer, Status> {
-        let context = &self.context;
+        let parts = &self.parts;
         Ok(match query {
             Query::Acks(request) => Answer::Acks(self.acks(request).await?),
             Query::Load(request) => {
-                let (now, services) =
-                    (context.started.elapsed(), service_names(&request.services)?);
+                let (now, services) = (
+                    parts.cluster.started.elapsed(),
+                    service_names(&request.services)?,
+                );
                 Answer::Load(if request.all_groups {
-                    context.reports.active_groups(now)
+                    parts.callers.reports.active_groups(now)
                 } else {
-                    context.reports.totals(now, &services, request.table())
+                    parts
+                        .callers
+                        .reports
+                        .totals(now, &services, request.table())
                 })
             }
             Query::Alarms(request) => {
                 let services = service_names(&request.services)?;
                 Answer::Alarms(other_replicas::answer(
-                    context,
+                    &parts.monitor,
                     &services,
                     request.with_certificates,
                 ))
             }
             Query::Checkpoints(request) => {
                 let ids = &request.ids[..request.ids.len().min(OPEN_ROLLOUTS_MAX)];
-                let checkpoints = rollouts::own_checkpoints(context, ids);
+                let checkpoints = rollouts::own_checkpoints(&parts.monitor, ids);
                 Answer::Checkpoints(RolloutCheckpointsResponse { checkpoints })
             }
             Query::Status(_) => Answer::Status(ReplicaStatusResponse {
-                status: Some(own_status(context).await),
-                alarms: replica::local(context),
+                status: Some(own_status(&parts.monitor).await),
+                alarms: replica::local(&parts.monitor),
             }),
             Query::Clients(request) => {
-                Answer::Clients(clients::own(context, request.plain_text_only))
+                Answer::Clients(clients::own(&parts.monitor, request.plain_text_only))
             }
         })
     }
@@ -97,11 +103,11 @@ impl PeerService {
         let services = service_names(&request.services)?;
         if let Ok(service) = request.dependencies_of.parse() {
             return Ok(AcksResponse {
-                dependencies: self.context.callers.dependencies(&service),
+                dependencies: self.parts.callers.connected.dependencies(&service),
                 ..AcksResponse::default()
             });
         }
-        let collector = &self.context.ack_collector;
+        let collector = &self.parts.callers.ack_collector;
         Ok(if request.route_revisions.is_empty() {
             collector.confirmed(&services, request.when_confirmed).await;
             collector.own_acks(&services).await
@@ -111,14 +117,14 @@ impl PeerService {
     }
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
-        let expected = self.context.handle.cluster_id();
+        let expected = self.parts.cluster.raft.cluster_id();
         if found == expected {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
             "replica {} belongs to cluster {expected:016x}, the sender to {found:016x}; \
              check which addresses the replicas were started with",
-            self.context.id
+            self.parts.cluster.id
         )))
     }
 }
@@ -130,7 +136,7 @@ impl Peer for PeerService {
         request: Request<Streaming<RaftRequest>>,
     ) -> Result<Response<RaftResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?;
-        let handle = &self.context.handle;
+        let handle = &self.parts.cluster.raft;
         let mut host = Some(client.address.ip());
         let mut named = NamedSender::default();
         let mut batches = request.into_inner();
@@ -150,7 +156,7 @@ impl Peer for PeerService {
                 let checked = handle.check_sender(sender, &mut named).await;
                 checked.map_err(DeliverError::from)?;
             } else if let Some(member) = OtherMember::of(&batch) {
-                self.context.other_clusters.member_sent(member);
+                self.parts.cluster.other_clusters.member_sent(member);
             }
             handle.step(batch)?;
             if let Some(host) = host.take() {
@@ -173,7 +179,7 @@ impl Peer for PeerService {
                 ));
             }
         };
-        let handle = &self.context.handle;
+        let handle = &self.parts.cluster.raft;
         let from_disk = head.from_disk;
         let to = Identity {
             replica_id: head.to_replica,
@@ -208,13 +214,13 @@ impl Peer for PeerService {
         self.check_cluster(request.cluster_id)?;
         let renewed = lease_keys(&request.renewed)?;
         let broken = lease_keys(&request.broken)?;
-        let lessor = &self.context.lessor;
+        let lessor = &self.parts.instances.lessor;
         let via = request.from_replica;
-        let handle = &self.context.handle;
+        let handle = &self.parts.cluster.raft;
         let Some(lost) = lessor.renew(handle, via, &renewed).await else {
             return Err(Status::unavailable(format!(
                 "replica {} is not the leader, or cannot confirm it",
-                self.context.id
+                self.parts.cluster.id
             )));
         };
         lessor.lock().on_stream_closed(via, &broken);
@@ -228,17 +234,20 @@ impl Peer for PeerService {
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?;
-        let (mut request, context) = (request.into_inner(), &self.context);
+        let (mut request, parts) = (request.into_inner(), &self.parts);
         client.require_replica(request.from_replica)?;
         self.check_cluster(request.cluster_id)?;
         if let Some(failure) = request.failure.take() {
-            context.peers.record_failure(request.from_replica, failure);
+            parts
+                .cluster
+                .peers
+                .record_failure(request.from_replica, failure);
         }
         Ok(Response::new(HeartbeatResponse {
-            is_stopping: context.stop.is_cancelled(),
-            leader_if_current: context.handle.leader_if_current(),
+            is_stopping: parts.cluster.stop.is_cancelled(),
+            leader_if_current: parts.cluster.raft.leader_if_current(),
             cluster_version: SUPPORTED,
-            ..context.poller.answer(&request)
+            ..parts.callers.poller.answer(&request)
         }))
     }
 
@@ -262,8 +271,8 @@ impl Peer for PeerService {
         let client = ClientConnection::of(request.extensions())?;
         let asker = request.into_inner();
         client.require_replica(asker.replica_id)?;
-        let handle = &self.context.handle;
-        let own = self.context.peers.own();
+        let handle = &self.parts.cluster.raft;
+        let own = self.parts.cluster.peers.own();
         let (members, applied_index) = {
             let status = handle.status();
             let status = status.borrow();

@@ -20,15 +20,16 @@ use trimtab_registry::name::{Address, InstanceId, ServiceName};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Invalid;
 
-use crate::admission::quota::{Permit, Resource};
+use crate::api::Parts;
 use crate::api::grpc::keepalive_stream::Session;
 use crate::auth::client_connection::ClientConnection;
 use crate::auth::own_hosts::OwnHosts;
 use crate::convert;
-use crate::lease::keepalive::expired_instances::Registered;
+use crate::errors::{from_invalid, unexpected_outcome};
+use crate::instances::lease::keepalive::expired_instances::Registered;
+use crate::net::admission::quota::{Permit, Resource};
 use crate::raft::request::COMMANDS_MAX;
-use crate::replica::context::Context;
-use crate::replica::errors::{from_invalid, unexpected_outcome};
+use crate::wall_clock;
 
 /// Maximum number of registrations of one call that are proposed together. Large ones would delay
 /// the messages of Raft.
@@ -39,17 +40,17 @@ const RENEWALS_PER_TTL: u32 = 3;
 
 #[derive(Debug)]
 pub struct RegistrationService {
-    context: Context,
+    parts: Parts,
 }
 
 impl RegistrationService {
-    pub fn new(context: Context) -> RegistrationService {
-        RegistrationService { context }
+    pub(crate) fn new(parts: Parts) -> RegistrationService {
+        RegistrationService { parts }
     }
 
     /// Refuses a request early when too many are in progress.
     fn room_for(&self, changes: usize) -> Result<(), Status> {
-        Ok(self.context.handle.room_for(changes)?)
+        Ok(self.parts.cluster.raft.room_for(changes)?)
     }
 
     fn command(
@@ -58,8 +59,10 @@ impl RegistrationService {
         own_hosts: &OwnHosts,
         mut request: RegisterRequest,
     ) -> Result<RegisterBatch, Status> {
-        self.context.require_registry(client, request.cluster_id)?;
-        let own = self.context.handle.cluster_id();
+        self.parts
+            .cluster
+            .require_registry(client, request.cluster_id)?;
+        let own = self.parts.cluster.raft.cluster_id();
         let is_of_use = |known: &KnownRoute| known.cluster_id != own;
         request.known_route = request.known_route.filter(is_of_use);
         let tls_identity = if request.tls {
@@ -68,7 +71,7 @@ impl RegistrationService {
             None
         };
         let may_take = |address: &Address| own_hosts.contains(address);
-        let (identity, now) = (client.proven()?, self.context.now_ms());
+        let (identity, now) = (client.proven()?, wall_clock::now_ms());
         let command = convert::register(request, tls_identity, identity, may_take, now);
         let command = command.map_err(from_invalid)?;
         let service = &command.first.service;
@@ -78,7 +81,10 @@ impl RegistrationService {
         {
             return Err(client.changed_instance_refusal(service, instance));
         }
-        match (self.context).size_refusal(service, &command.first.instance.group) {
+        match (self.parts)
+            .cluster
+            .size_refusal(service, &command.first.instance.group)
+        {
             None => Ok(command),
             Some(reason) => Err(Status::resource_exhausted(reason)),
         }
@@ -88,7 +94,7 @@ impl RegistrationService {
     /// expired: it may only register an instance again.
     async fn catch_up_for(&self, client: &ClientConnection) -> Result<(), Status> {
         if client.is_expired() {
-            self.context.handle.read_barrier().await?;
+            self.parts.cluster.raft.read_barrier().await?;
         }
         Ok(())
     }
@@ -97,17 +103,18 @@ impl RegistrationService {
     /// attributes. Instances whose leases ended are not new. `None` if there is none, or if the
     /// registry may have lost its data.
     fn changed_instance<'a>(&self, asked: &'a RegisterBatch) -> Option<&'a InstanceId> {
-        if self.context.new_for().is_some() || self.context.registers_within().is_some() {
+        if self.parts.cluster.new_for().is_some() || self.parts.cluster.registers_within().is_some()
+        {
             return None;
         }
         let (name, first) = (&asked.first.service, &asked.first.instance);
-        let registry = self.context.handle.registry();
+        let registry = self.parts.cluster.raft.registry();
         let service = registry.service(name);
         let is_changed = |&(id, address): &(&InstanceId, &Address)| {
             let new = Registered::asked(&asked.first, id, address);
             match service.and_then(|service| service.instance(id)) {
                 Some(old) => old.suspect_since().is_none() || Registered::of(name, old) != new,
-                None => !self.context.keepalives.has_expired(&new),
+                None => !self.parts.instances.keepalives.has_expired(&new),
             }
         };
         let others = asked.others.iter().map(|other| (&other.id, &other.address));
@@ -126,7 +133,7 @@ impl RegistrationService {
             return Ok(());
         }
         let address = {
-            let registry = self.context.handle.registry();
+            let registry = self.parts.cluster.raft.registry();
             let service = registry.service(&lease.service);
             match service.and_then(|service| service.instance(&lease.instance)) {
                 Some(instance) => instance.address().clone(),
@@ -152,12 +159,12 @@ impl RegistrationService {
             lease: lease.0,
             ttl: Some(convert::duration(ttl)),
             keepalive_interval: Some(convert::duration(ttl / RENEWALS_PER_TTL)),
-            cluster_id: self.context.handle.cluster_id(),
+            cluster_id: self.parts.cluster.raft.cluster_id(),
         })
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, Status> {
-        Ok(self.context.handle.propose(command).await?)
+        Ok(self.parts.cluster.raft.propose(command).await?)
     }
 }
 
@@ -219,7 +226,9 @@ impl Registration for RegistrationService {
         let requests = request.into_inner().requests;
         self.room_for(count(&requests)?)?;
         for request in &requests {
-            self.context.require_registry(&client, request.cluster_id)?;
+            self.parts
+                .cluster
+                .require_registry(&client, request.cluster_id)?;
             // To refuse each of 1,000 instances would take milliseconds. Names that are invalid are
             // refused below.
             if let Ok(service) = ServiceName::parse(&request.service) {
@@ -242,7 +251,7 @@ impl Registration for RegistrationService {
         }
         let mut outcomes = Vec::with_capacity(commands.len());
         for part in commands.chunks(PROPOSED_TOGETHER_MAX) {
-            match self.context.handle.propose_many(part).await {
+            match self.parts.cluster.raft.propose_many(part).await {
                 Ok(results) => outcomes.extend(results),
                 Err(error) if outcomes.is_empty() => return Err(error.into()),
                 Err(error) => outcomes.extend(part.iter().map(|_| Err(error.clone()))),
@@ -272,7 +281,7 @@ impl Registration for RegistrationService {
         let client = ClientConnection::of(request.extensions())?;
         let permit = Permit::for_stream(request.extensions(), Resource::Leases);
         let requests = request.into_inner();
-        let session = Session::new(self.context.clone(), client, permit, requests);
+        let session = Session::new(self.parts.clone(), client, permit, requests);
         let responses = stream::unfold(session, |mut session| async move {
             let next = session.next().await?;
             Some((next, session))
@@ -286,8 +295,10 @@ impl Registration for RegistrationService {
     ) -> Result<Response<SetStatusResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?;
         let request = request.get_ref();
-        self.context.require_registry(&client, request.cluster_id)?;
-        let command = convert::set_status(request, self.context.now_ms()).map_err(from_invalid)?;
+        self.parts
+            .cluster
+            .require_registry(&client, request.cluster_id)?;
+        let command = convert::set_status(request, wall_clock::now_ms()).map_err(from_invalid)?;
         client.require_service(&command.lease.service)?;
         self.require_own_host(&client, &command.lease).await?;
         match self.propose(Command::SetStatus(command)).await? {
@@ -308,7 +319,7 @@ impl Registration for RegistrationService {
             cluster_id,
             exit_code,
         } = request.into_inner();
-        self.context.require_registry(&client, cluster_id)?;
+        self.parts.cluster.require_registry(&client, cluster_id)?;
         let Some(lease) = lease else {
             return Err(from_invalid(Invalid::new("lease", "", "must be set")));
         };
@@ -317,7 +328,7 @@ impl Registration for RegistrationService {
         self.require_own_host(&client, &lease).await?;
         let command = Command::Deregister(Deregister {
             lease,
-            at_ms: self.context.now_ms(),
+            at_ms: wall_clock::now_ms(),
             identity: client.proven()?,
             exit_code,
         });

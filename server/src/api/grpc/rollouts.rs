@@ -8,17 +8,17 @@ use trimtab_proto::v1::{
     SteerRolloutRequest, SteerRolloutResponse,
 };
 
-use crate::admin::Admin;
-use crate::admin::principal::Principal;
+use crate::api::Parts;
+use crate::operations::principal::Principal;
 
 #[derive(Debug)]
 pub(crate) struct RolloutsService {
-    admin: Admin,
+    parts: Parts,
 }
 
 impl RolloutsService {
-    pub(crate) fn new(admin: Admin) -> RolloutsService {
-        RolloutsService { admin }
+    pub(crate) fn new(parts: Parts) -> RolloutsService {
+        RolloutsService { parts }
     }
 }
 
@@ -29,7 +29,10 @@ impl Rollouts for RolloutsService {
         request: Request<StartRolloutRequest>,
     ) -> Result<Response<StartRolloutResponse>, Status> {
         let client = Principal::of(request.extensions())?;
-        let response = self.admin.start_rollout(client, request.into_inner());
+        let response = self
+            .parts
+            .operations
+            .start_rollout(client, request.into_inner());
         Ok(Response::new(response.await?))
     }
 
@@ -38,7 +41,10 @@ impl Rollouts for RolloutsService {
         request: Request<SteerRolloutRequest>,
     ) -> Result<Response<SteerRolloutResponse>, Status> {
         let client = Principal::of(request.extensions())?;
-        let response = self.admin.steer_rollout(client, request.into_inner());
+        let response = self
+            .parts
+            .operations
+            .steer_rollout(client, request.into_inner());
         Ok(Response::new(response.await?))
     }
 
@@ -47,7 +53,10 @@ impl Rollouts for RolloutsService {
         request: Request<InspectMetricsRequest>,
     ) -> Result<Response<InspectMetricsResponse>, Status> {
         let client = Principal::of(request.extensions())?;
-        let response = self.admin.inspect_metrics(client, request.into_inner());
+        let response = self
+            .parts
+            .operations
+            .inspect_metrics(client, request.into_inner());
         Ok(Response::new(response.await?))
     }
 
@@ -55,7 +64,7 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<GetRolloutRequest>,
     ) -> Result<Response<GetRolloutResponse>, Status> {
-        let response = self.admin.get_rollout(request.into_inner()).await?;
+        let response = self.parts.monitor.get_rollout(request.into_inner()).await?;
         Ok(Response::new(response))
     }
 
@@ -63,7 +72,11 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<ListRolloutsRequest>,
     ) -> Result<Response<ListRolloutsResponse>, Status> {
-        let response = self.admin.list_rollouts(request.into_inner()).await?;
+        let response = self
+            .parts
+            .monitor
+            .list_rollouts(request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 }

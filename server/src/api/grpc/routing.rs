@@ -13,18 +13,18 @@ use trimtab_proto::v1::{
     TeardownRequest, TeardownResponse,
 };
 
-use crate::admin::Admin;
-use crate::admin::principal::Principal;
-use crate::admission::quota::Quota;
+use crate::api::Parts;
+use crate::net::admission::quota::Quota;
+use crate::operations::principal::Principal;
 
 #[derive(Debug)]
 pub(crate) struct RoutingService {
-    admin: Admin,
+    parts: Parts,
 }
 
 impl RoutingService {
-    pub(crate) fn new(admin: Admin) -> RoutingService {
-        RoutingService { admin }
+    pub(crate) fn new(parts: Parts) -> RoutingService {
+        RoutingService { parts }
     }
 }
 
@@ -37,7 +37,11 @@ impl Routing for RoutingService {
         request: Request<ShiftRequest>,
     ) -> Result<Response<ShiftResponse>, Status> {
         let client = Principal::of(request.extensions())?;
-        let response = self.admin.shift(client, request.into_inner()).await?;
+        let response = self
+            .parts
+            .operations
+            .shift(client, request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -46,7 +50,11 @@ impl Routing for RoutingService {
         request: Request<RollbackRequest>,
     ) -> Result<Response<RollbackResponse>, Status> {
         let client = Principal::of(request.extensions())?;
-        let response = self.admin.rollback(client, request.into_inner()).await?;
+        let response = self
+            .parts
+            .operations
+            .rollback(client, request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -55,7 +63,11 @@ impl Routing for RoutingService {
         request: Request<TeardownRequest>,
     ) -> Result<Response<TeardownResponse>, Status> {
         let client = Principal::of(request.extensions())?;
-        let response = self.admin.teardown(client, request.into_inner()).await?;
+        let response = self
+            .parts
+            .operations
+            .teardown(client, request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -65,7 +77,8 @@ impl Routing for RoutingService {
     ) -> Result<Response<AdjustInstanceResponse>, Status> {
         let client = Principal::of(request.extensions())?;
         let response = self
-            .admin
+            .parts
+            .operations
             .adjust_instance(client, request.into_inner())
             .await?;
         Ok(Response::new(response))
@@ -76,7 +89,11 @@ impl Routing for RoutingService {
         request: Request<ForgetRequest>,
     ) -> Result<Response<ForgetResponse>, Status> {
         let client = Principal::of(request.extensions())?;
-        let response = self.admin.forget(client, request.into_inner()).await?;
+        let response = self
+            .parts
+            .operations
+            .forget(client, request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -84,14 +101,14 @@ impl Routing for RoutingService {
         &self,
         _request: Request<GetRevisionRequest>,
     ) -> Result<Response<GetRevisionResponse>, Status> {
-        Ok(Response::new(self.admin.get_revision().await?))
+        Ok(Response::new(self.parts.monitor.get_revision().await?))
     }
 
     async fn get_route(
         &self,
         request: Request<GetRouteRequest>,
     ) -> Result<Response<GetRouteResponse>, Status> {
-        let response = self.admin.get_route(request.into_inner())?;
+        let response = self.parts.monitor.get_route(request.into_inner())?;
         Ok(Response::new(response))
     }
 
@@ -99,7 +116,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<HistoryRequest>,
     ) -> Result<Response<HistoryResponse>, Status> {
-        let response = self.admin.history(request.into_inner()).await?;
+        let response = self.parts.monitor.history(request.into_inner()).await?;
         Ok(Response::new(response))
     }
 
@@ -107,7 +124,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<DescribeResponse>, Status> {
-        let response = self.admin.describe(request.into_inner()).await?;
+        let response = self.parts.monitor.describe(request.into_inner()).await?;
         Ok(Response::new(response))
     }
 
@@ -115,7 +132,11 @@ impl Routing for RoutingService {
         &self,
         request: Request<DescribeAllRequest>,
     ) -> Result<Response<DescribeAllResponse>, Status> {
-        let response = self.admin.describe_all(request.into_inner()).await?;
+        let response = self
+            .parts
+            .monitor
+            .describe_all(request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -123,7 +144,7 @@ impl Routing for RoutingService {
 
     async fn acks(&self, request: Request<AcksRequest>) -> Result<Response<AcksStream>, Status> {
         let collections = Quota::ack_collections(request.extensions());
-        let acks = self.admin.acks(request.into_inner(), collections)?;
+        let acks = self.parts.monitor.acks(request.into_inner(), collections)?;
         Ok(Response::new(Box::pin(acks)))
     }
 }

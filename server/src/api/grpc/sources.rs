@@ -11,20 +11,18 @@ use trimtab_proto::v1::{
     RemoveSourceRequest, RemoveSourceResponse, SyncRequest, SyncResponse,
 };
 
-use crate::admin::Admin;
+use crate::api::Parts;
 use crate::api::grpc::sources::session::Session;
 use crate::auth::client_connection::ClientConnection;
-use crate::replica::context::Context;
 
 #[derive(Debug)]
 pub(crate) struct SourcesService {
-    context: Context,
-    admin: Admin,
+    parts: Parts,
 }
 
 impl SourcesService {
-    pub(crate) fn new(context: Context, admin: Admin) -> SourcesService {
-        SourcesService { context, admin }
+    pub(crate) fn new(parts: Parts) -> SourcesService {
+        SourcesService { parts }
     }
 }
 
@@ -37,7 +35,7 @@ impl Sources for SourcesService {
         request: Request<Streaming<SyncRequest>>,
     ) -> Result<Response<Self::SyncStream>, Status> {
         let client = ClientConnection::of(request.extensions())?;
-        let session = Session::new(self.context.clone(), client, request.into_inner());
+        let session = Session::new(self.parts.clone(), client, request.into_inner());
         let responses = stream::try_unfold(session, |mut session| async move {
             let response = session.next().await?;
             Ok(response.map(|response| (response, session)))
@@ -49,7 +47,7 @@ impl Sources for SourcesService {
         &self,
         _: Request<ListSourcesRequest>,
     ) -> Result<Response<ListSourcesResponse>, Status> {
-        self.admin.list_sources().await.map(Response::new)
+        self.parts.monitor.list_sources().await.map(Response::new)
     }
 
     async fn allow_source(
@@ -57,7 +55,10 @@ impl Sources for SourcesService {
         request: Request<AllowSourceRequest>,
     ) -> Result<Response<AllowSourceResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?.proven()?;
-        let response = self.admin.allow_source(client, request.into_inner());
+        let response = self
+            .parts
+            .operations
+            .allow_source(client, request.into_inner());
         let change = Some(response.await?);
         Ok(Response::new(AllowSourceResponse { change }))
     }
@@ -67,7 +68,10 @@ impl Sources for SourcesService {
         request: Request<RemoveSourceRequest>,
     ) -> Result<Response<RemoveSourceResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?.proven()?;
-        let response = self.admin.remove_source(client, request.into_inner());
+        let response = self
+            .parts
+            .operations
+            .remove_source(client, request.into_inner());
         let change = Some(response.await?);
         Ok(Response::new(RemoveSourceResponse { change }))
     }

@@ -14,15 +14,15 @@ use tonic::body::Body;
 use tonic::{Status, Streaming};
 use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 
-use crate::admin::revocation::RevokedUpdates;
-use crate::admission::limits::REQUEST_BYTES_MAX;
-use crate::admission::quota::Permit;
+use crate::api::Parts;
 use crate::api::grpc::encoded_messages::{trailers, watch_requests};
+use crate::api::grpc::revoked_updates::RevokedUpdates;
 use crate::api::grpc::watch_protocol::{ReplicaInfo, Update, WatchStream};
 use crate::auth::client_connection::ClientConnection;
+use crate::callers::server_state::Subscription;
 use crate::convert;
-use crate::replica::context::Context;
-use crate::replica::server_state::Subscription;
+use crate::net::admission::limits::REQUEST_BYTES_MAX;
+use crate::net::admission::quota::Permit;
 
 /// Number of callers that a replica can accept in a second without a delay for others.
 const WELCOMES_PER_SECOND: u64 = 5_000;
@@ -39,7 +39,7 @@ const REQUESTS_PER_POLL: usize = 128;
 
 /// A watch stream as the body of its response. It is dropped when the caller disconnects.
 pub(super) struct Session {
-    context: Context,
+    parts: Parts,
     requests: Streaming<WatchRequest>,
     stream: WatchStream,
     /// For the subscriptions of the stream.
@@ -62,38 +62,39 @@ impl Drop for Session {
     fn drop(&mut self) {
         // This also applies if the caller ended the stream: it may be connecting to another
         // replica, and uses its last view until then.
-        self.stream.stream_broke(self.context.started.elapsed());
+        self.stream
+            .stream_broke(self.parts.cluster.started.elapsed());
     }
 }
 
 impl Session {
     pub(super) fn new(
-        context: Context,
+        parts: Parts,
         client: Arc<ClientConnection>,
         body: Body,
         permit: Permit,
         is_current: bool,
     ) -> Session {
         let leaving = Box::pin(client.leaving.clone().cancelled_owned());
-        let views = Arc::clone(&context.views);
-        let callers = Arc::clone(&context.callers);
+        let views = Arc::clone(&parts.callers.views);
+        let callers = Arc::clone(&parts.callers.connected);
         let replica = ReplicaInfo {
-            replica: context.id,
-            cluster: context.handle.cluster_id(),
-            new_for: context.new_for(),
-            restored_from: context.restored_from(),
+            replica: parts.cluster.id,
+            cluster: parts.cluster.raft.cluster_id(),
+            new_for: parts.cluster.new_for(),
+            restored_from: parts.cluster.restored_from(),
             is_current,
         };
-        let reports = Arc::clone(&context.reports);
+        let reports = Arc::clone(&parts.callers.reports);
         let stream = WatchStream::new(replica, client, views, callers, reports);
         Session {
-            _server_state: context.server_state.subscribe(stream.notifier()),
+            _server_state: parts.callers.server_state.subscribe(stream.notifier()),
             stream,
             permit,
             leaving,
-            revoked: RevokedUpdates::new(&context),
-            sent_cut_off: context.server_state.is_cut_off(),
-            context,
+            revoked: RevokedUpdates::new(&parts),
+            sent_cut_off: parts.callers.server_state.is_cut_off(),
+            parts,
             has_sent: false,
             requests: watch_requests(body, REQUEST_BYTES_MAX),
             answers: VecDeque::new(),
@@ -120,7 +121,7 @@ impl Session {
             };
             let handled = self
                 .stream
-                .handle_request(self.context.started.elapsed(), request);
+                .handle_request(self.parts.cluster.started.elapsed(), request);
             let handled = handled.and_then(|answer| {
                 self.permit.resize(self.stream.subscriptions())?;
                 Ok(answer)
@@ -144,7 +145,7 @@ impl Session {
             let revoked = watch_response::Kind::Revoked(revoked);
             self.answers.push_back(Update::own(revoked));
         }
-        let is_cut_off = self.context.server_state.is_cut_off();
+        let is_cut_off = self.parts.callers.server_state.is_cut_off();
         if let Some(answer) = self.answers.pop_front() {
             self.sent_cut_off = is_cut_off;
             return Poll::Ready(answer.framed(is_cut_off));
@@ -177,8 +178,8 @@ impl HttpBody for Session {
         }
         // The waker is set before anything is read, so that a later change wakes this task.
         me.stream.notifier().set_waker(wakes);
-        let leaving = if me.context.server_state.is_stopping() {
-            Some(me.context.callers.count())
+        let leaving = if me.parts.callers.server_state.is_stopping() {
+            Some(me.parts.callers.connected.count())
         } else {
             me.leaving.as_mut().poll(wakes).is_ready().then_some(1)
         };

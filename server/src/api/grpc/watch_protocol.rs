@@ -21,14 +21,15 @@ use trimtab_registry::rejection::Invalid;
 use trimtab_tls::Identity;
 
 use crate::auth::client_connection::ClientConnection;
-use crate::callers::connected::{Callers, ConnectionId};
-use crate::load::report_limit::{REPORT_INTERVAL, ReportLimit};
-use crate::load::reports::{Reports, Subject};
-use crate::replica::errors::from_invalid;
-use crate::views::encoded_view::PublishedView;
-use crate::views::notifier::Notifier;
-use crate::views::store::{Subscription, Views};
-use crate::{convert, load, sparse_map};
+use crate::callers::connected::{ConnectedCallers, ConnectionId};
+use crate::callers::reports;
+use crate::callers::reports::report_limit::{REPORT_INTERVAL, ReportLimit};
+use crate::callers::reports::totals::{Reports, Subject};
+use crate::callers::views::encoded_view::PublishedView;
+use crate::callers::views::notifier::Notifier;
+use crate::callers::views::store::{Subscription, Views};
+use crate::errors::from_invalid;
+use crate::{convert, sparse_map};
 
 pub const SUBSCRIPTIONS_MAX: usize = 1_024;
 pub const LOADS_PER_REPORT_MAX: usize = 1_024;
@@ -56,7 +57,7 @@ pub struct WatchStream {
     replica: ReplicaInfo,
     client: Arc<ClientConnection>,
     views: Arc<Views>,
-    callers: Arc<Callers>,
+    callers: Arc<ConnectedCallers>,
     reports: Arc<Reports>,
     notifier: Arc<Notifier>,
     services: HashMap<ServiceName, WatchedService>,
@@ -96,7 +97,7 @@ impl WatchStream {
         replica: ReplicaInfo,
         client: Arc<ClientConnection>,
         views: Arc<Views>,
-        callers: Arc<Callers>,
+        callers: Arc<ConnectedCallers>,
         reports: Arc<Reports>,
     ) -> WatchStream {
         WatchStream {
@@ -300,7 +301,7 @@ impl WatchStream {
             };
             let known = exists && self.services.contains_key(&service);
             if let Some(present) = latest.present().filter(|_| known) {
-                let load = load::convert::load(reported).map_err(from_invalid)?;
+                let load = reports::convert::load(reported).map_err(from_invalid)?;
                 let subject = Subject::new(&present.view, called.clone());
                 loads.push((subject.by_rule(reported.by_rule), load));
             }
@@ -323,7 +324,7 @@ impl WatchStream {
                     ..Subject::new(&present.view, Some(found.group().clone()))
                         .by_rule(failed.by_rule)
                 };
-                loads.push((subject, load::convert::instance_load(failed).into()));
+                loads.push((subject, reports::convert::instance_load(failed).into()));
             }
         }
         let identity = self.client.identity().map(Identity::as_str);

@@ -16,10 +16,10 @@ use trimtab_proto::v1::{
 };
 
 use self::policy::Policy;
-use crate::admin::Admin;
-use crate::admission::http_error::HttpError;
+use crate::api::Parts;
 use crate::api::http::extract::{Change, Empty, Instance, millis};
 use crate::api::http::reads::Answer;
+use crate::net::admission::http_error::HttpError;
 
 mod policy;
 
@@ -99,7 +99,7 @@ pub(super) struct Capacity {
 }
 
 pub(super) async fn canary(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Canary>,
 ) -> Answer<ShiftResponse> {
     let body = &change.body;
@@ -113,11 +113,11 @@ pub(super) async fn canary(
         min_ready: body.min_ready,
         ..ServiceShift::default()
     };
-    send_shifts(&admin, change, vec![shift]).await
+    send_shifts(&parts, change, vec![shift]).await
 }
 
 pub(super) async fn shift(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Shift>,
 ) -> Answer<ShiftResponse> {
     let body = &change.body;
@@ -134,11 +134,11 @@ pub(super) async fn shift(
         min_ready: body.min_ready,
         ..ServiceShift::default()
     };
-    send_shifts(&admin, change, vec![shift]).await
+    send_shifts(&parts, change, vec![shift]).await
 }
 
 pub(super) async fn switch(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Switch>,
 ) -> Answer<ShiftResponse> {
     let body = &change.body;
@@ -153,17 +153,17 @@ pub(super) async fn switch(
         ..switch((&change.service, &body.group))
     }];
     shifts.extend(body.with.iter().map(switch));
-    send_shifts(&admin, change, shifts).await
+    send_shifts(&parts, change, shifts).await
 }
 
 pub(super) async fn policy(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Policy>,
 ) -> Answer<ShiftResponse> {
     // The settings that the request leaves out must be the newest ones.
-    admin.get_revision().await?;
+    parts.monitor.get_revision().await?;
     let service = change.service.clone();
-    let current = admin.get_route(GetRouteRequest { service })?;
+    let current = parts.monitor.get_route(GetRouteRequest { service })?;
     let expected = change.body.expected_route_revision;
     let shift = ServiceShift {
         service: change.service.clone(),
@@ -171,11 +171,11 @@ pub(super) async fn policy(
         expected_route_revision: expected.or(Some(current.route_revision)),
         ..ServiceShift::default()
     };
-    send_shifts(&admin, change, vec![shift]).await
+    send_shifts(&parts, change, vec![shift]).await
 }
 
 pub(super) async fn rules(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Rules>,
 ) -> Answer<ShiftResponse> {
     let rules = change.body.rules.clone();
@@ -185,21 +185,21 @@ pub(super) async fn rules(
         expected_route_revision: change.body.expected_route_revision,
         ..ServiceShift::default()
     };
-    send_shifts(&admin, change, vec![shift]).await
+    send_shifts(&parts, change, vec![shift]).await
 }
 
 async fn send_shifts<T>(
-    admin: &Admin,
+    parts: &Parts,
     change: Change<T>,
     shifts: Vec<ServiceShift>,
 ) -> Answer<ShiftResponse> {
     let options = change.options;
     let request = ShiftRequest { shifts, options };
-    Ok(Json(admin.shift(change.client, request).await?))
+    Ok(Json(parts.operations.shift(change.client, request).await?))
 }
 
 pub(super) async fn rollback(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Rollback>,
 ) -> Answer<RollbackResponse> {
     let body = change.body;
@@ -229,11 +229,13 @@ pub(super) async fn rollback(
     );
     let options = change.options;
     let request = RollbackRequest { targets, options };
-    Ok(Json(admin.rollback(change.client, request).await?))
+    Ok(Json(
+        parts.operations.rollback(change.client, request).await?,
+    ))
 }
 
 pub(super) async fn teardown(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Teardown>,
 ) -> Answer<TeardownResponse> {
     let request = TeardownRequest {
@@ -244,22 +246,24 @@ pub(super) async fn teardown(
         options: change.options,
         end_streams_after: millis(change.body.end_streams_after_ms),
     };
-    Ok(Json(admin.teardown(change.client, request).await?))
+    Ok(Json(
+        parts.operations.teardown(change.client, request).await?,
+    ))
 }
 
 pub(super) async fn forget(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Empty>,
 ) -> Answer<ForgetResponse> {
     let request = ForgetRequest {
         services: vec![change.service],
         options: change.options,
     };
-    Ok(Json(admin.forget(change.client, request).await?))
+    Ok(Json(parts.operations.forget(change.client, request).await?))
 }
 
 pub(super) async fn drain(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Instance(instance_id): Instance,
     change: Change<Drain>,
 ) -> Answer<AdjustInstanceResponse> {
@@ -270,11 +274,11 @@ pub(super) async fn drain(
         drain_for: millis(change.body.for_ms),
         ..AdjustInstanceRequest::default()
     };
-    adjust(&admin, change, request).await
+    adjust(&parts, change, request).await
 }
 
 pub(super) async fn undrain(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Instance(instance_id): Instance,
     change: Change<Undrain>,
 ) -> Answer<AdjustInstanceResponse> {
@@ -284,11 +288,11 @@ pub(super) async fn undrain(
         expected_route_revision: change.body.expected_route_revision,
         ..AdjustInstanceRequest::default()
     };
-    adjust(&admin, change, request).await
+    adjust(&parts, change, request).await
 }
 
 pub(super) async fn capacity(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Instance(instance_id): Instance,
     change: Change<Capacity>,
 ) -> Answer<AdjustInstanceResponse> {
@@ -298,11 +302,11 @@ pub(super) async fn capacity(
         expected_route_revision: change.body.expected_route_revision,
         ..AdjustInstanceRequest::default()
     };
-    adjust(&admin, change, request).await
+    adjust(&parts, change, request).await
 }
 
 async fn adjust<T>(
-    admin: &Admin,
+    parts: &Parts,
     change: Change<T>,
     request: AdjustInstanceRequest,
 ) -> Answer<AdjustInstanceResponse> {
@@ -311,5 +315,10 @@ async fn adjust<T>(
         options: change.options,
         ..request
     };
-    Ok(Json(admin.adjust_instance(change.client, request).await?))
+    Ok(Json(
+        parts
+            .operations
+            .adjust_instance(change.client, request)
+            .await?,
+    ))
 }

@@ -6,7 +6,7 @@ use http::{HeaderMap, StatusCode, Uri};
 use tonic::Status;
 use trimtab_proto::checksum;
 
-use crate::admission::http_error::HttpError;
+use crate::net::admission::http_error::HttpError;
 
 macro_rules! assets {
     ($($name:literal,)*) => {

@@ -21,14 +21,13 @@ use tonic::Status;
 use trimtab_proto::v1::{DescribeRequest, DescribeResponse, InstanceDetail, InstanceStatus};
 use trimtab_registry::name::ServiceName;
 
-use crate::admin::Admin;
-use crate::admin::overview::{Column, Selection};
-use crate::admission::http_error::HttpError;
+use crate::api::Parts;
 use crate::api::http::extract::Query;
 use crate::api::http::reads::page_size;
 use crate::auth::client_connection::ClientConnection;
-use crate::replica::context::Context;
-use crate::replica::errors::from_invalid;
+use crate::errors::from_invalid;
+use crate::monitor::overview::{Column, Selection};
+use crate::net::admission::http_error::HttpError;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -68,8 +67,7 @@ enum Topic {
 
 /// The topics that have viewers.
 pub(super) struct Feeds {
-    context: Context,
-    admin: Admin,
+    parts: Parts,
     /// The last event of each topic. Empty before the first.
     events: Mutex<HashMap<Topic, watch::Sender<Bytes>>>,
 }
@@ -94,9 +92,9 @@ pub(super) async fn get(
         }),
     };
     // With an error, the client can use another replica.
-    feeds.context.require_caught_up()?;
+    feeds.parts.cluster.require_caught_up()?;
     let leaving = ClientConnection::of(&extensions)?.leaving.clone();
-    let stop = feeds.context.stop.clone();
+    let stop = feeds.parts.cluster.stop.clone();
     let ended = async move { leaving.run_until_cancelled(stop.cancelled()).await };
     let heartbeats = stream::repeat(()).then(async |()| {
         sleep(HEARTBEAT_INTERVAL).await;
@@ -116,10 +114,9 @@ pub(super) async fn get(
 }
 
 impl Feeds {
-    pub(super) fn new(context: Context, admin: Admin) -> Feeds {
+    pub(super) fn new(parts: Parts) -> Feeds {
         Feeds {
-            context,
-            admin,
+            parts,
             events: Mutex::default(),
         }
     }
@@ -130,7 +127,8 @@ impl Feeds {
             let sender = watch::Sender::new(Bytes::new());
             let producing = Arc::clone(self).produce(topic.clone(), sender.clone());
             tokio::spawn(
-                self.context
+                self.parts
+                    .cluster
                     .stop
                     .clone()
                     .run_until_cancelled_owned(producing),
@@ -143,17 +141,19 @@ impl Feeds {
     /// Sends the events of a topic until it has no viewer.
     async fn produce(self: Arc<Self>, topic: Topic, sender: watch::Sender<Bytes>) {
         // With many services, a new status would delay the first page.
-        if let (Topic::Overview(selection), Some(status)) = (&topic, self.admin.last_status()) {
+        if let (Topic::Overview(selection), Some(status)) =
+            (&topic, self.parts.monitor.last_status())
+        {
             sender.send_replace(encode("status", &status.page(selection)));
         }
         while let Some(period) = self.period_or_end(&topic) {
-            let changes = self.context.timeline.changes();
+            let changes = self.parts.monitor.timeline.changes();
             let event = self.status(&topic).await;
             let problem = |status| encode("problem", &HttpError::from(status).to_json());
             sender.send_replace(event.unwrap_or_else(problem));
             for _ in 0..CHECKS_PER_PERIOD {
                 sleep(period / CHECKS_PER_PERIOD).await;
-                if self.context.timeline.changes() != changes {
+                if self.parts.monitor.timeline.changes() != changes {
                     break;
                 }
             }
@@ -178,19 +178,20 @@ impl Feeds {
     }
 
     async fn status(&self, topic: &Topic) -> Result<Bytes, Status> {
-        let admin = &self.admin;
+        let parts = &self.parts;
         Ok(match topic {
-            Topic::Overview(selection) => {
-                encode("status", &admin.recent_status().await?.page(selection))
-            }
+            Topic::Overview(selection) => encode(
+                "status",
+                &parts.monitor.recent_status().await?.page(selection),
+            ),
             Topic::Service(service) => {
                 let service = service.to_string();
-                let mut described = admin.describe(DescribeRequest { service }).await?;
-                admin.add_alarm_times(&mut described);
+                let mut described = parts.monitor.describe(DescribeRequest { service }).await?;
+                parts.monitor.add_alarm_times(&mut described);
                 limit_instances(&mut described);
                 encode("status", &described)
             }
-            Topic::Cluster => encode("status", &admin.cluster_status().await),
+            Topic::Cluster => encode("status", &parts.monitor.cluster_status().await),
         })
     }
 }

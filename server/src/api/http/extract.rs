@@ -13,11 +13,11 @@ use serde_json::{Map, Value};
 use trimtab_proto::v1::ChangeOptions;
 use trimtab_registry::name::ServiceName;
 
-use crate::admin::principal::Principal;
-use crate::admission::http_error::HttpError;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
-use crate::replica::errors::from_invalid;
+use crate::errors::from_invalid;
+use crate::net::admission::http_error::HttpError;
+use crate::operations::principal::Principal;
 
 /// The service in the path.
 pub(super) struct Service(pub(super) ServiceName);

@@ -11,10 +11,8 @@ use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
 
 use self::services::ServiceMetrics;
-use crate::admin::Admin;
-use crate::admission::connection::Admission;
+use crate::api::Parts;
 use crate::long_work;
-use crate::replica::context::Context;
 
 mod process;
 mod replica;
@@ -26,20 +24,18 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// The sources of the metrics.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
-    pub(crate) context: Context,
-    pub(crate) admin: Admin,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) parts: Parts,
     pub(crate) dropped_log_lines: Arc<AtomicU64>,
 }
 
 /// It asks no other replica, so it also responds at once when they hang.
 pub(super) async fn get(State(metrics): State<Metrics>, headers: HeaderMap) -> impl IntoResponse {
     let mut registry = Registry::default();
-    process::register(&mut registry, metrics.context.started.elapsed());
+    process::register(&mut registry, metrics.parts.cluster.started.elapsed());
     let own = registry.sub_registry_with_prefix("trimtab");
     replica::register(own, &metrics).await;
-    if let Some(status) = metrics.admin.last_status() {
-        own.register_collector(Box::new(ServiceMetrics::new(metrics.context, status)));
+    if let Some(status) = metrics.parts.monitor.last_status() {
+        own.register_collector(Box::new(ServiceMetrics::new(metrics.parts, status)));
     }
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let is_open_metrics = accepted.is_some_and(|types| types.contains("openmetrics-text"));

@@ -12,12 +12,12 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
-use crate::admission::http_error::HttpError;
+use crate::api::Parts;
 use crate::api::http::extract::Query;
 use crate::api::http::metrics::label;
 use crate::convert;
-use crate::replica::context::Context;
-use crate::replica::errors::from_invalid;
+use crate::errors::from_invalid;
+use crate::net::admission::http_error::HttpError;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -36,14 +36,14 @@ struct TargetGroup<'a> {
 
 /// After an error Prometheus keeps its targets. So a list that may be incomplete is an error.
 pub(super) async fn get(
-    State(context): State<Context>,
+    State(parts): State<Parts>,
     Query(query): Query<TargetsQuery>,
 ) -> Result<Response, HttpError> {
     let only = query.service.as_deref().map(ServiceName::parse);
     let only = only.transpose().map_err(from_invalid)?;
-    context.require_serving()?;
-    context.require_settled()?;
-    if context.possibly_stale() {
+    parts.cluster.require_serving()?;
+    parts.cluster.require_settled()?;
+    if parts.cluster.possibly_stale() {
         let message = "this replica has no leader, so its list may be old; use another replica";
         return Err(Status::unavailable(message).into());
     }
@@ -54,7 +54,12 @@ pub(super) async fn get(
         };
         Json(Targets(services)).into_response()
     };
-    Ok(context.handle.read(respond).await.map_err(Status::from)?)
+    Ok(parts
+        .cluster
+        .raft
+        .read(respond)
+        .await
+        .map_err(Status::from)?)
 }
 
 impl Serialize for Targets<'_> {

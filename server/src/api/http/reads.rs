@@ -1,6 +1,7 @@
 //! The routes that read services and the cluster.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::Json;
@@ -18,15 +19,15 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::name::ServiceName;
 
-use crate::admin::Admin;
-use crate::admin::overview::{Column, Selection};
-use crate::admission::http_error::HttpError;
-use crate::admission::quota::Quota;
+use crate::api::Parts;
 use crate::api::http::extract::{Empty, Query, Service};
 use crate::auth::access::{Access, allows};
 use crate::auth::client_connection::ClientConnection;
 use crate::config::console::ConsoleSettings;
-use crate::replica::context::Context;
+use crate::monitor::overview::{Column, Selection};
+use crate::net::admission::http_error::HttpError;
+use crate::net::admission::quota::Quota;
+use crate::wall_clock;
 use crate::{convert, long_work};
 
 const WAIT_MS_MAX: u64 = 3_600_000;
@@ -67,30 +68,31 @@ pub(super) struct AcksQuery {
 }
 
 pub(super) async fn session(
-    State((context, settings)): State<(Context, ConsoleSettings)>,
+    State(parts): State<Parts>,
+    State(settings): State<Arc<ConsoleSettings>>,
     _: Query<Empty>,
     extensions: Extensions,
 ) -> Answer<Session> {
     let client = ClientConnection::of(&extensions)?;
     let services = client.deployed_services().unwrap_or_default();
     Ok(Json(Session {
-        cluster_name: settings.cluster_name,
-        links: settings.links,
+        cluster_name: settings.cluster_name.clone(),
+        links: settings.links.clone(),
         identity: client.proven()?.to_string(),
         may_change: allows(&client.subject, Access::Deploy, client.is_expired()),
         services: services.iter().map(ToString::to_string).collect(),
-        replica_id: context.id,
+        replica_id: parts.cluster.id,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        at: Some(convert::timestamp(context.now_ms())),
+        at: Some(convert::timestamp(wall_clock::now_ms())),
     }))
 }
 
-pub(super) async fn cluster(State(admin): State<Admin>, _: Query<Empty>) -> Json<StatusResponse> {
-    Json(admin.cluster_status().await)
+pub(super) async fn cluster(State(parts): State<Parts>, _: Query<Empty>) -> Json<StatusResponse> {
+    Json(parts.monitor.cluster_status().await)
 }
 
 pub(super) async fn services(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Query(query): Query<ServicesQuery>,
 ) -> Result<Response, HttpError> {
     let selection = Selection {
@@ -101,7 +103,7 @@ pub(super) async fn services(
         limit: page_size(query.limit, SERVICES_PER_PAGE_MAX, SERVICES_PER_PAGE_MAX)?,
         all: query.all,
     };
-    let status = admin.new_status().await?;
+    let status = parts.monitor.new_status().await?;
     let respond = || Json(status.page(&selection)).into_response();
     Ok(long_work::run(status.services.len() > LONG_FROM, respond))
 }
@@ -116,23 +118,23 @@ pub(super) fn page_size(limit: Option<u32>, default: u32, max: u32) -> Result<us
 }
 
 pub(super) async fn service(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
 ) -> Result<Response, HttpError> {
     let service = service.to_string();
-    let described = admin.describe(DescribeRequest { service }).await?;
+    let described = parts.monitor.describe(DescribeRequest { service }).await?;
     let is_long = described.instances.len() > LONG_FROM;
     Ok(long_work::run(is_long, || Json(described).into_response()))
 }
 
 pub(super) async fn instances(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
 ) -> Result<Response, HttpError> {
     let service = service.to_string();
-    let described = admin.describe(DescribeRequest { service }).await?;
+    let described = parts.monitor.describe(DescribeRequest { service }).await?;
     let list = InstanceList {
         instances: described.instances,
         drained: described.drained,
@@ -143,27 +145,29 @@ pub(super) async fn instances(
 }
 
 pub(super) async fn callers(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
 ) -> Answer<CallerList> {
-    Ok(Json(admin.list_callers(&service).await?))
+    Ok(Json(parts.monitor.list_callers(&service).await?))
 }
 
 pub(super) async fn history(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Service(service): Service,
     Query(HistoryQuery { limit }): Query<HistoryQuery>,
 ) -> Answer<HistoryResponse> {
     let service = service.to_string();
     Ok(Json(
-        admin.history(HistoryRequest { service, limit }).await?,
+        parts
+            .monitor
+            .history(HistoryRequest { service, limit })
+            .await?,
     ))
 }
 
 pub(super) async fn load(
-    State(admin): State<Admin>,
-    State(context): State<Context>,
+    State(parts): State<Parts>,
     Service(service): Service,
     Query(query): Query<LoadQuery>,
 ) -> Answer<LoadHistory> {
@@ -178,23 +182,26 @@ pub(super) async fn load(
     let after = after
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
-    require_service(&context, &service)?;
-    Ok(Json(admin.load_history(&service, after.as_millis() as u64)))
+    require_service(&parts, &service)?;
+    Ok(Json(
+        parts
+            .monitor
+            .load_history(&service, after.as_millis() as u64),
+    ))
 }
 
 pub(super) async fn timeline(
-    State(context): State<Context>,
+    State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
 ) -> Answer<Timeline> {
-    require_service(&context, &service)?;
-    Ok(Json(context.timeline.of(&service)))
+    require_service(&parts, &service)?;
+    Ok(Json(parts.monitor.timeline.of(&service)))
 }
 
 /// Without `wait_ms`, returns the acks as they are. With it, fails unless they become complete.
 pub(super) async fn acks(
-    State(admin): State<Admin>,
-    State(context): State<Context>,
+    State(parts): State<Parts>,
     Service(service): Service,
     Query(query): Query<AcksQuery>,
     extensions: Extensions,
@@ -206,14 +213,18 @@ pub(super) async fn acks(
     let deadline = (query.wait_ms).map(|wait_ms| Instant::now() + Duration::from_millis(wait_ms));
     if query.revision.is_none() {
         // The change may have been sent to another replica.
-        admin.get_revision().await?;
+        parts.monitor.get_revision().await?;
     }
-    context.require_caught_up()?;
-    let view = context.applied_view(&service)?;
+    parts.cluster.require_caught_up()?;
+    let view = parts.callers.applied_view(&service)?;
     let revision = query.revision.unwrap_or(view.route_revision.0);
     let services = vec![service.to_string()];
     let request = AcksRequest { services, revision };
-    let mut answers = pin!(admin.acks(request, Quota::ack_collections(&extensions))?);
+    let mut answers = pin!(
+        parts
+            .monitor
+            .acks(request, Quota::ack_collections(&extensions))?
+    );
     let ended = || {
         Err(Status::unavailable(
             "the replica is stopping; use another one",
@@ -236,9 +247,9 @@ fn incomplete(acks: &AcksResponse, revision: u64) -> Status {
 }
 
 /// A mistyped name must not look like a service without calls.
-fn require_service(context: &Context, service: &ServiceName) -> Result<(), Status> {
-    context.require_caught_up()?;
-    let registry = context.handle.registry();
+fn require_service(parts: &Parts, service: &ServiceName) -> Result<(), Status> {
+    parts.cluster.require_caught_up()?;
+    let registry = parts.cluster.raft.registry();
     let found = registry.service(service).map(|_| ());
-    found.ok_or_else(|| context.unknown_service(service))
+    found.ok_or_else(|| parts.cluster.unknown_service(service))
 }

@@ -13,10 +13,10 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::name::GroupName;
 
-use crate::admin::Admin;
+use crate::api::Parts;
 use crate::api::http::extract::{Change, Empty, Query, Service, millis};
 use crate::api::http::reads::Answer;
-use crate::replica::errors::from_invalid;
+use crate::errors::from_invalid;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -94,25 +94,30 @@ pub(super) struct Promote {
 }
 
 pub(super) async fn list(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Query(ListQuery { service }): Query<ListQuery>,
 ) -> Answer<ListRolloutsResponse> {
     Ok(Json(
-        admin.list_rollouts(ListRolloutsRequest { service }).await?,
+        parts
+            .monitor
+            .list_rollouts(ListRolloutsRequest { service })
+            .await?,
     ))
 }
 
 pub(super) async fn get(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
 ) -> Answer<GetRolloutResponse> {
     let key = Some(Key::Service(service.to_string()));
-    Ok(Json(admin.get_rollout(GetRolloutRequest { key }).await?))
+    Ok(Json(
+        parts.monitor.get_rollout(GetRolloutRequest { key }).await?,
+    ))
 }
 
 pub(super) async fn start(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Start>,
 ) -> Answer<StartRolloutResponse> {
     let Start {
@@ -146,14 +151,19 @@ pub(super) async fn start(
         replace,
         options: change.options,
     };
-    Ok(Json(admin.start_rollout(change.client, request).await?))
+    Ok(Json(
+        parts
+            .operations
+            .start_rollout(change.client, request)
+            .await?,
+    ))
 }
 
 pub(super) async fn pause(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Steer>,
 ) -> Answer<SteerRolloutResponse> {
-    steer(&admin, RolloutAction::Pause, change, |body| Checked {
+    steer(&parts, RolloutAction::Pause, change, |body| Checked {
         expected_id: body.expected_id,
         group: body.group,
         checked_step: None,
@@ -162,14 +172,14 @@ pub(super) async fn pause(
 }
 
 pub(super) async fn resume(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Checked>,
 ) -> Answer<SteerRolloutResponse> {
-    steer(&admin, RolloutAction::Resume, change, |body| body).await
+    steer(&parts, RolloutAction::Resume, change, |body| body).await
 }
 
 pub(super) async fn promote(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Promote>,
 ) -> Answer<SteerRolloutResponse> {
     let action = if change.body.all {
@@ -177,7 +187,7 @@ pub(super) async fn promote(
     } else {
         RolloutAction::Promote
     };
-    steer(&admin, action, change, |body| Checked {
+    steer(&parts, action, change, |body| Checked {
         expected_id: body.expected_id,
         group: body.group,
         checked_step: None,
@@ -186,14 +196,14 @@ pub(super) async fn promote(
 }
 
 pub(super) async fn abort(
-    State(admin): State<Admin>,
+    State(parts): State<Parts>,
     change: Change<Checked>,
 ) -> Answer<SteerRolloutResponse> {
-    steer(&admin, RolloutAction::Abort, change, |body| body).await
+    steer(&parts, RolloutAction::Abort, change, |body| body).await
 }
 
 async fn steer<T>(
-    admin: &Admin,
+    parts: &Parts,
     action: RolloutAction,
     change: Change<T>,
     conditions: fn(T) -> Checked,
@@ -217,5 +227,10 @@ async fn steer<T>(
         options: change.options,
         check_output: None,
     };
-    Ok(Json(admin.steer_rollout(change.client, request).await?))
+    Ok(Json(
+        parts
+            .operations
+            .steer_rollout(change.client, request)
+            .await?,
+    ))
 }

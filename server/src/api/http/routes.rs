@@ -1,12 +1,15 @@
-//! The HTTP routes. Each also has a row in `admission/methods.rs`, and is in `openapi.toml`.
+//! The table of HTTP routes. A row gives the path, the access that it needs, and its handler.
+//!
+//! `openapi.toml` has the documentation of each route.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::extract::{FromRef, Request, State};
+use axum::handler::Handler;
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
-use axum::routing::{get, post};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, get, post};
 use http::HeaderValue;
 use http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
@@ -14,15 +17,17 @@ use http::header::{
 use tonic::Status;
 use trimtab_proto::STALE_HEADER;
 
-use crate::admin::Admin;
-use crate::admission::http_error::HttpError;
+use crate::api::Parts;
 use crate::api::http::events::{self, Feeds};
 use crate::api::http::metrics::{self, Metrics};
 use crate::api::http::{
     changes, console, prometheus_targets, reads, rollouts, same_origin, server,
 };
+use crate::auth::access::Access::{self, Deploy, Operate, Probe, Read};
 use crate::config::console::ConsoleSettings;
-use crate::replica::context::Context;
+use crate::net::admission::http_error::HttpError;
+use crate::net::admission::methods::Kind::{self, Follow, LongRead, Lookup};
+use crate::net::admission::methods::{self, Method};
 
 /// Allows no inline script or style, no other host, and no HTML from strings.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
@@ -31,64 +36,115 @@ const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 
 
 #[derive(Clone)]
 struct ApiState {
-    context: Context,
-    admin: Admin,
+    parts: Parts,
     feeds: Arc<Feeds>,
+    console: Arc<ConsoleSettings>,
+}
+
+/// One row of [`ROUTES`].
+struct Route {
+    method: Method,
+    handler: MethodRouter<ApiState>,
+}
+
+const STEERS: &str = "trimtab rollout pause, resume, promote or abort";
+
+/// Only the HTTP port answers these. [`http_port`] adds their handlers.
+static OF_HTTP_PORT: [Method; 3] = [
+    methods::get("/livez", Probe, Lookup),
+    methods::get("/readyz", Probe, Lookup),
+    methods::get("/metrics", Read, LongRead),
+];
+
+#[rustfmt::skip]
+static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
+    read("/", Lookup, console::page),
+    read("/services/{service}", Lookup, console::page),
+    read("/cluster", Lookup, console::page),
+    read("/assets/{*file}", Lookup, console::asset),
+    read("/openapi.json", Lookup, openapi),
+
+    read("/api/v1/session", Lookup, reads::session),
+    read("/api/v1/cluster", LongRead, reads::cluster),
+    read("/api/v1/events", Follow, events::get),
+    read("/api/v1/prometheus", LongRead, prometheus_targets::get),
+    read("/api/v1/rollouts", LongRead, rollouts::list),
+    read("/api/v1/services", LongRead, reads::services),
+    read("/api/v1/services/{service}", LongRead, reads::service),
+    read("/api/v1/services/{service}/acks", Follow, reads::acks),
+    read("/api/v1/services/{service}/callers", LongRead, reads::callers),
+    read("/api/v1/services/{service}/history", LongRead, reads::history),
+    read("/api/v1/services/{service}/instances", LongRead, reads::instances),
+    read("/api/v1/services/{service}/load", LongRead, reads::load),
+    read("/api/v1/services/{service}/rollout", LongRead, rollouts::get),
+    read("/api/v1/services/{service}/timeline", Lookup, reads::timeline),
+
+    change("/api/v1/services/{service}/canary", Deploy, "trimtab canary", changes::canary),
+    change("/api/v1/services/{service}/shift", Deploy, "trimtab shift", changes::shift),
+    change("/api/v1/services/{service}/switch", Deploy, "trimtab switch", changes::switch),
+    change("/api/v1/services/{service}/policy", Deploy, "trimtab policy", changes::policy),
+    change("/api/v1/services/{service}/rules", Deploy, "trimtab rules", changes::rules),
+    change("/api/v1/services/{service}/rollback", Deploy, "trimtab rollback", changes::rollback),
+    change("/api/v1/services/{service}/teardown", Deploy, "trimtab teardown", changes::teardown),
+    change("/api/v1/services/{service}/forget", Operate, "trimtab forget", changes::forget),
+    change("/api/v1/services/{service}/rollout", Deploy, "trimtab rollout start", rollouts::start),
+    change("/api/v1/services/{service}/rollout/pause", Deploy, STEERS, rollouts::pause),
+    change("/api/v1/services/{service}/rollout/resume", Deploy, STEERS, rollouts::resume),
+    change("/api/v1/services/{service}/rollout/promote", Deploy, STEERS, rollouts::promote),
+    change("/api/v1/services/{service}/rollout/abort", Deploy, STEERS, rollouts::abort),
+    change("/api/v1/services/{service}/instances/{instance}/drain", Deploy,
+        "trimtab instance drain", changes::drain),
+    change("/api/v1/services/{service}/instances/{instance}/undrain", Deploy,
+        "trimtab instance undrain", changes::undrain),
+    change("/api/v1/services/{service}/instances/{instance}/capacity", Deploy,
+        "trimtab instance capacity", changes::capacity),
+]);
+
+fn read<T: 'static>(path: &'static str, kind: Kind, handler: impl Handler<T, ApiState>) -> Route {
+    Route {
+        method: methods::get(path, Read, kind),
+        handler: get(handler),
+    }
+}
+
+/// `command` does the same on the command line. Refusals name it.
+fn change<T: 'static>(
+    path: &'static str,
+    access: Access,
+    command: &'static str,
+    handler: impl Handler<T, ApiState>,
+) -> Route {
+    Route {
+        method: methods::post(path, access, command),
+        handler: post(handler),
+    }
+}
+
+async fn openapi() -> impl IntoResponse {
+    (
+        [(CONTENT_TYPE, "application/json")],
+        include_str!("openapi.json"),
+    )
+}
+
+/// All HTTP routes, for admission.
+pub(crate) fn methods() -> Vec<&'static Method> {
+    let of_api = ROUTES.iter().map(|route| &route.method);
+    OF_HTTP_PORT.iter().chain(of_api).collect()
 }
 
 /// The API and the console. Both the main port and the HTTP port serve them.
-pub(crate) fn api(context: Context, admin: Admin, settings: ConsoleSettings) -> Router {
-    let service = Router::new()
-        .route("/", get(reads::service))
-        .route("/acks", get(reads::acks))
-        .route("/callers", get(reads::callers))
-        .route("/history", get(reads::history))
-        .route("/instances", get(reads::instances))
-        .route("/load", get(reads::load))
-        .route("/timeline", get(reads::timeline))
-        .route("/canary", post(changes::canary))
-        .route("/shift", post(changes::shift))
-        .route("/switch", post(changes::switch))
-        .route("/policy", post(changes::policy))
-        .route("/rules", post(changes::rules))
-        .route("/rollback", post(changes::rollback))
-        .route("/teardown", post(changes::teardown))
-        .route("/forget", post(changes::forget))
-        .route("/instances/{instance}/drain", post(changes::drain))
-        .route("/instances/{instance}/undrain", post(changes::undrain))
-        .route("/instances/{instance}/capacity", post(changes::capacity))
-        .route("/rollout", get(rollouts::get).post(rollouts::start))
-        .route("/rollout/pause", post(rollouts::pause))
-        .route("/rollout/resume", post(rollouts::resume))
-        .route("/rollout/promote", post(rollouts::promote))
-        .route("/rollout/abort", post(rollouts::abort));
-    let openapi = async || {
-        (
-            [(CONTENT_TYPE, "application/json")],
-            include_str!("openapi.json"),
-        )
+pub(crate) fn api(parts: Parts, console: ConsoleSettings) -> Router {
+    let add = |router: Router<ApiState>, route: &Route| {
+        router.route(route.method.path, route.handler.clone())
     };
-    Router::new()
-        .route("/", get(console::page))
-        .route("/services/{service}", get(console::page))
-        .route("/cluster", get(console::page))
-        .route("/assets/{*file}", get(console::asset))
-        .route("/openapi.json", get(openapi))
-        .route(
-            "/api/v1/session",
-            get(reads::session).with_state((context.clone(), settings)),
-        )
-        .route("/api/v1/cluster", get(reads::cluster))
-        .route("/api/v1/events", get(events::get))
-        .route("/api/v1/prometheus", get(prometheus_targets::get))
-        .route("/api/v1/rollouts", get(rollouts::list))
-        .route("/api/v1/services", get(reads::services))
-        .nest("/api/v1/services/{service}", service)
-        .route_layer(from_fn_with_state(context.clone(), guard))
+    let router = ROUTES.iter().fold(Router::new(), add);
+    router
+        .route_layer(from_fn_with_state(parts.clone(), guard))
         .with_state(ApiState {
-            feeds: Arc::new(Feeds::new(context.clone(), admin.clone())),
-            context,
-            admin,
+            feeds: Arc::new(Feeds::new(parts.clone())),
+            parts,
+            console: Arc::new(console),
         })
 }
 
@@ -98,7 +154,7 @@ pub(crate) fn main_port(api: Router) -> Router {
         let message = "only the port of `trimtab serve --http` has this path";
         HttpError::from(Status::not_found(message))
     };
-    let paths = ["/livez", "/readyz", "/metrics"].into_iter();
+    let paths = OF_HTTP_PORT.iter().map(|method| method.path);
     paths.fold(api, |routes, path| routes.route(path, get(elsewhere)))
 }
 
@@ -108,7 +164,7 @@ pub(crate) fn http_port(api: Router, metrics: Metrics, hosts: Vec<String>) -> Ro
     api.route_layer(from_fn_with_state(Arc::<[String]>::from(hosts), check_host))
         .route(
             "/readyz",
-            get(server::readiness).with_state(metrics.context.clone()),
+            get(server::readiness).with_state(metrics.parts.clone()),
         )
         .route("/metrics", get(metrics::get).with_state(metrics))
 }
@@ -128,12 +184,12 @@ async fn check_host(
 
 /// Checks the origin of a request, and adds the headers that all responses have.
 async fn guard(
-    State(context): State<Context>,
+    State(parts): State<Parts>,
     request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
     same_origin::check_origin(&request).map_err(Status::permission_denied)?;
-    let possibly_stale = context.possibly_stale();
+    let possibly_stale = parts.cluster.possibly_stale();
     let mut response = next.run(request).await;
     let headers = response.headers_mut();
     for (name, value) in [
@@ -152,15 +208,15 @@ async fn guard(
     Ok(response)
 }
 
-impl FromRef<ApiState> for Context {
-    fn from_ref(state: &ApiState) -> Context {
-        state.context.clone()
+impl FromRef<ApiState> for Parts {
+    fn from_ref(state: &ApiState) -> Parts {
+        state.parts.clone()
     }
 }
 
-impl FromRef<ApiState> for Admin {
-    fn from_ref(state: &ApiState) -> Admin {
-        state.admin.clone()
+impl FromRef<ApiState> for Arc<ConsoleSettings> {
+    fn from_ref(state: &ApiState) -> Arc<ConsoleSettings> {
+        Arc::clone(&state.console)
     }
 }
 

@@ -19,11 +19,11 @@ use tonic::service::Routes;
 use tower::ServiceExt as _;
 use tracing::info;
 
-use crate::admission::http_error::HttpError;
+use crate::api::Parts;
+use crate::net::admission::http_error::HttpError;
 use crate::net::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
-use crate::replica::context::Context;
 
 /// A stopping replica waits for open requests at most this time.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
@@ -87,7 +87,7 @@ async fn forward(
 }
 
 /// `/readyz`. It does not need a quorum, because reads continue without one.
-pub(super) async fn readiness(State(context): State<Context>) -> Result<&'static str, HttpError> {
-    context.require_ready()?;
+pub(super) async fn readiness(State(parts): State<Parts>) -> Result<&'static str, HttpError> {
+    parts.cluster.require_ready()?;
     Ok("ok\n")
 }

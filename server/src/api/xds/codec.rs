@@ -14,10 +14,10 @@ use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
 use trimtab_proto::xds::load_stats::v3::LoadStatsRequest;
 use trimtab_proto::xds::v1::ExportMetricsServiceRequest;
 
-use crate::admission::decoded_size::{CheckedDecoder, Shape};
-use crate::admission::limits::REQUEST_BYTES_MAX;
 use crate::api::grpc::encoded_messages::{response, trailers};
 use crate::convert;
+use crate::net::admission::decoded_size::{CheckedDecoder, Shape};
+use crate::net::admission::limits::REQUEST_BYTES_MAX;
 
 const fn shape(field_bytes: usize, nested: &'static [(u32, &'static Shape)]) -> Shape {
     Shape {

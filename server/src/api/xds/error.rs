@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::admission::refusal::Refusal;
+use crate::net::admission::refusal::Refusal;
 
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum XdsError {

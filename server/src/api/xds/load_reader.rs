@@ -9,8 +9,8 @@ use trimtab_registry::name::ServiceName;
 
 use super::node_info::ClientInfo;
 use super::report::{Report, Target};
-use crate::load::convert::time_in_flight;
-use crate::views::encoded_view::Published;
+use crate::callers::reports::convert::time_in_flight;
+use crate::callers::views::encoded_view::Published;
 
 /// What the reports of a client mean.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -15,8 +15,8 @@ use super::session::SharedState;
 use crate::api::xds::node_info::ClientInfo;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::ConnectionId;
+use crate::callers::reports::report_limit::{REPORT_INTERVAL, ReportLimit};
 use crate::convert;
-use crate::load::report_limit::{REPORT_INTERVAL, ReportLimit};
 
 const CLUSTERS_MAX: usize = 16_384;
 

@@ -13,8 +13,8 @@ use trimtab_registry::name::{GroupName, ServiceName};
 
 use super::names::{self, Chosen};
 use crate::callers::connected::in_flight::CallsByGroup;
-use crate::load::reports::{Reported, Subject};
-use crate::views::encoded_view::Published;
+use crate::callers::reports::totals::{Reported, Subject};
+use crate::callers::views::encoded_view::Published;
 
 #[derive(Debug, Default)]
 pub(super) struct Report {

@@ -9,7 +9,7 @@ use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
 use super::names::{self, Chosen, Transport};
-use crate::views::fallback::{Coverage, Level};
+use crate::callers::views::fallback::{Coverage, Level};
 
 /// Clusters and their weights, sorted by name. The weights are above 0 and their sum is a `u32`,
 /// because clients reject others.
@@ -249,7 +249,7 @@ mod tests {
 
     use super::*;
     use crate::api::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
-    use crate::views::fallback::testing::Catalog;
+    use crate::callers::views::fallback::testing::Catalog;
 
     /// Each range with its cluster.
     fn buckets(catalog: &Catalog) -> Vec<String> {

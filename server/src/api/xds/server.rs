@@ -34,16 +34,16 @@ use super::call_stats::reader;
 use super::codec;
 use super::load_reports::LoadReports;
 use super::session::{Session, SharedState};
-use crate::admission::limits::BACKLOG;
-use crate::admission::quota::{Permit, Resource};
+use crate::api::Parts;
 use crate::api::xds::snapshot_cache::SnapshotCache;
 use crate::auth::client_connection::ClientConnection;
+use crate::net::admission::limits::BACKLOG;
+use crate::net::admission::quota::{Permit, Resource};
 use crate::net::bind::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 use crate::raft::health::Health;
 use crate::raft::serving::Serving;
-use crate::replica::context::Context;
 
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 
@@ -75,10 +75,10 @@ impl XdsServer {
         self.address
     }
 
-    pub async fn run(self, acceptor: Acceptor, context: Context) {
-        let (address, stop) = (self.address, context.stop.clone());
+    pub(crate) async fn run(self, acceptor: Acceptor, parts: Parts) {
+        let (address, stop) = (self.address, parts.cluster.stop.clone());
         let mut bound = Some(self);
-        stop.run_until_cancelled(caught_up(&context)).await;
+        stop.run_until_cancelled(caught_up(&parts)).await;
         while !stop.is_cancelled() {
             let opened = match bound.take() {
                 Some(bound) => Ok(bound),
@@ -87,7 +87,7 @@ impl XdsServer {
             match opened.and_then(|bound| bound.socket.listen(BACKLOG)) {
                 Ok(listener) => {
                     info!(%address, "xDS clients can connect");
-                    open(listener, acceptor.clone(), &context).await;
+                    open(listener, acceptor.clone(), &parts).await;
                 }
                 Err(error) => {
                     warn!(%address, %error, "cannot listen for xDS clients; trying again");
@@ -95,69 +95,69 @@ impl XdsServer {
                     continue;
                 }
             }
-            if context.is_cut_off() && !stop.is_cancelled() {
+            if parts.cluster.is_cut_off() && !stop.is_cancelled() {
                 info!(%address, "no leader: closed for {CLOSED_FOR:?}, so that xDS clients look for another replica");
-                let has_leader = context
-                    .handle
+                let has_leader = parts
+                    .cluster
+                    .raft
                     .wait_for_health(|health| !health.is_cut_off());
                 stop.run_until_cancelled(timeout(CLOSED_FOR, has_leader))
                     .await;
             }
-            stop.run_until_cancelled(until_serving(&context, true))
-                .await;
+            stop.run_until_cancelled(until_serving(&parts, true)).await;
         }
     }
 }
 
 /// Waits until this replica may serve views.
-async fn caught_up(context: &Context) {
-    if let Some(at) = context.settles_at {
+async fn caught_up(parts: &Parts) {
+    if let Some(at) = parts.cluster.settles_at {
         sleep_until(at).await;
     }
-    let mut status = context.handle.status();
+    let mut status = parts.cluster.raft.status();
     if status.wait_for(|status| status.caught_up).await.is_err() {
         // Raft has stopped, and the replica is stopping.
-        context.stop.cancelled().await;
+        parts.cluster.stop.cancelled().await;
     }
 }
 
 /// Waits until this replica can serve, or until it cannot.
-async fn until_serving(context: &Context, can_serve: bool) {
+async fn until_serving(parts: &Parts, can_serve: bool) {
     let is_so = |health: &Health| (health.serving == Serving::Yes) == can_serve;
-    context.handle.wait_for_health(is_so).await;
+    parts.cluster.raft.wait_for_health(is_so).await;
 }
 
 /// Waits until clients should connect to another replica: this one lost the leader, or has served
 /// for [`SERVED_FOR`] without one. Never returns for a single replica.
-async fn should_close(context: &Context) {
-    let handle = &context.handle;
+async fn should_close(parts: &Parts) {
+    let handle = &parts.cluster.raft;
     loop {
-        if context.is_cut_off() {
+        if parts.cluster.is_cut_off() {
             let is_back = handle.wait_for_health(|health| !health.is_cut_off());
             let _ = timeout(SERVED_FOR, is_back).await;
         } else {
             handle.wait_for_health(Health::is_cut_off).await;
         }
-        if context.is_cut_off() && !context.peers.ids().is_empty() {
+        if parts.cluster.is_cut_off() && !parts.cluster.peers.ids().is_empty() {
             return;
         }
     }
 }
 
 /// Serves until the port should close.
-async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
+async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
     let closing = CancellationToken::new();
     let snapshots = Arc::new(SnapshotCache::default());
     let service = Service {
         closing: closing.clone(),
         shared: SharedState {
-            started: context.started,
-            new_until: context.new_until,
-            views: Arc::clone(&context.views),
-            callers: Arc::clone(&context.callers),
-            reports: Arc::clone(&context.reports),
+            started: parts.cluster.started,
+            new_until: parts.cluster.new_until,
+            views: Arc::clone(&parts.callers.views),
+            callers: Arc::clone(&parts.callers.connected),
+            reports: Arc::clone(&parts.callers.reports),
             snapshots: Arc::clone(&snapshots),
-            failing: context.failing.subscribe(),
+            failing: parts.monitor.failing.subscribe(),
         },
     };
     let answer = service_fn(move |request: Request<axum::body::Body>| {
@@ -171,12 +171,12 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
     tokio::select! {
         _ = &mut server => return,
         () = snapshots.hosts.run() => {}
-        () = should_close(context) => {}
-        () = until_serving(context, false) => {}
-        () = context.stop.cancelled() => {}
+        () = should_close(parts) => {}
+        () = until_serving(parts, false) => {}
+        () = parts.cluster.stop.cancelled() => {}
     }
-    if !context.stop.is_cancelled() {
-        context.poller.closing_xds_port();
+    if !parts.cluster.stop.is_cancelled() {
+        parts.callers.poller.closing_xds_port();
     }
     closing.cancel();
     if timeout(CLOSES_WITHIN, &mut server).await.is_err() {

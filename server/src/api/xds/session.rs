@@ -18,15 +18,15 @@ use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
 use trimtab_registry::name::ServiceName;
 
 use super::stream::{Action, Stream};
-use crate::admission::quota::Permit;
 use crate::api::xds::error::XdsError;
 use crate::api::xds::snapshot_cache::{CacheLookup, FollowedService, SnapshotCache};
 use crate::auth::client_connection::ClientConnection;
-use crate::callers::connected::{Callers, ConnectionId};
-use crate::load::reports::Reports;
+use crate::callers::connected::{ConnectedCallers, ConnectionId};
+use crate::callers::reports::totals::Reports;
+use crate::callers::views::notifier::Notifier;
+use crate::callers::views::store::{Subscription, Views};
+use crate::net::admission::quota::Permit;
 use crate::sparse_map;
-use crate::views::notifier::Notifier;
-use crate::views::store::{Subscription, Views};
 
 /// Maximum number of changed services that are read before other tasks run.
 const CHANGES_PER_POLL: usize = 64;
@@ -45,7 +45,7 @@ pub(super) struct SharedState {
     /// Until when the registry counts as new.
     pub(super) new_until: Option<Instant>,
     pub(super) views: Arc<Views>,
-    pub(super) callers: Arc<Callers>,
+    pub(super) callers: Arc<ConnectedCallers>,
     pub(super) reports: Arc<Reports>,
     pub(super) snapshots: Arc<SnapshotCache>,
     /// The services with an alarm about failed calls.

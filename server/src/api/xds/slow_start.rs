@@ -107,7 +107,7 @@ mod tests {
     use trimtab_registry::policy::{RoutePolicy, Span};
 
     use super::*;
-    use crate::views::fallback::testing::Catalog;
+    use crate::callers::views::fallback::testing::Catalog;
 
     fn at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)

@@ -16,7 +16,7 @@ use super::resources::{self, ClusterPolicy, Member, Resource, Weighting};
 use super::routing::{Details, Routing, Shares};
 use super::slow_start::STEPS;
 use super::zone_preference;
-use crate::views::fallback::{Coverage, CoveredGroup, Level};
+use crate::callers::views::fallback::{Coverage, CoveredGroup, Level};
 
 /// Maximum number of fallback endpoints of a service. Above it, clusters have no fallbacks.
 const FALLBACK_ENDPOINTS_MAX: usize = 100_000;
@@ -332,7 +332,7 @@ mod tests {
     use trimtab_registry::instance::DeclaredStatus;
 
     use super::*;
-    use crate::views::fallback::testing::Catalog;
+    use crate::callers::views::fallback::testing::Catalog;
 
     fn numeric(view: &ServiceView) -> ServiceSnapshot {
         ServiceSnapshot::of(

@@ -15,7 +15,7 @@ use crate::api::xds::node_info::ClientInfo;
 use crate::api::xds::slow_start::SlowStart;
 use crate::api::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
 use crate::callers::program::Feature;
-use crate::views::encoded_view::Published;
+use crate::callers::views::encoded_view::Published;
 
 /// Stands for all zones in which a service has no instance. It is not a valid zone.
 const ELSEWHERE: &str = "*";

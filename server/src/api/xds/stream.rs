@@ -26,12 +26,12 @@ use trimtab_registry::name::ServiceName;
 
 use super::names::SERVICES_MAX;
 use super::names::{self, EDGE_ROUTE, Type};
-use crate::admission::limits::SUBSCRIPTION_BYTES;
 use crate::api::xds::error::XdsError;
 use crate::api::xds::node_info::ClientInfo;
 use crate::api::xds::service_state::{Route, ServiceState};
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::{AckResult, Content, TypeSubscription};
+use crate::net::admission::limits::SUBSCRIPTION_BYTES;
 
 mod pending_resources;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::callers::connected::Callers;
+use crate::callers::connected::ConnectedCallers;
 use crate::callers::wait_after_loss::CLIENTS_RETURN_WITHIN;
 
 fn catalog() -> ServiceName {
@@ -51,7 +51,7 @@ fn moved_caller_counts_once_with_its_newest_ack() {
 fn process_without_the_secret_of_a_caller_cannot_acknowledge_for_it() {
     let mut cluster = ClusterAcks::default();
     for (secret, revision) in [(1, 7), (2, 9)] {
-        let callers = Callers::default();
+        let callers = ConnectedCallers::default();
         let stream = callers.connect_client("w1".to_owned(), secret, "web".to_owned());
         callers.subscribe(stream, catalog());
         callers.confirm(stream, &catalog(), revision);

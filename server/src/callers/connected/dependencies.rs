@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use trimtab_proto::v1::Dependency;
 use trimtab_registry::name::ServiceName;
 
-use super::Callers;
+use super::ConnectedCallers;
 
 /// Callers choose their names, so the list needs a bound.
 const DEPENDENCIES_MAX: usize = 1_000;
 
-impl Callers {
+impl ConnectedCallers {
     /// Counts the callers of `service`, and the subscriptions of the callers that are part of it.
     pub fn dependencies(&self, service: &ServiceName) -> Vec<Dependency> {
         let table = self.lock();

@@ -6,19 +6,19 @@ use std::time::Duration;
 use trimtab_proto::internal::v1::CallsInFlight;
 use trimtab_registry::name::{GroupName, ServiceName};
 
-use crate::callers::connected::{Caller, Callers, ConnectionId, NAMED_MAX};
+use crate::callers::connected::{Caller, ConnectedCallers, ConnectionId, NAMED_MAX};
 use crate::sparse_map;
 
 /// The calls in flight of one caller, by group. Groups without calls in flight are left out.
 pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
 
-/// The caller id of the calls that [`Callers::set_long_calls`] got. No real caller has it.
+/// The caller id of the calls that [`ConnectedCallers::set_long_calls`] got. No real caller has it.
 pub const LONG_CALLS_ID: &str = "long calls";
 
 /// Envoy exports each second, so this allows for one lost export.
 const LONG_CALLS_TTL: Duration = Duration::from_secs(3);
 
-impl Callers {
+impl ConnectedCallers {
     /// An xDS client opened a stream of load reports. It does not count as a caller: its other
     /// stream does.
     pub fn connect_reporter(&self, caller_id: String, name: String, kind: String) -> ConnectionId {
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn calls_in_flight_of_broken_stream_count_until_caller_must_be_back() {
-        let callers = Callers::default();
+        let callers = ConnectedCallers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let v1 = GroupName::parse("v1").expect("valid");
         let calls = |now| -> Vec<(String, u64)> {
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn group_without_calls_in_flight_is_not_listed() {
-        let callers = Callers::default();
+        let callers = ConnectedCallers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let group = |name| (catalog.clone(), GroupName::parse(name).expect("valid"));
         let client = callers.connect("w1".to_owned(), "web".to_owned(), String::new());
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn calls_of_very_many_callers_are_added_up() {
-        let callers = Callers::default();
+        let callers = ConnectedCallers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let group = (catalog.clone(), GroupName::parse("v1").expect("valid"));
         for number in 0..3 * NAMED_MAX {

@@ -7,7 +7,7 @@ use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::ServiceName;
 
-use super::{Callers, NAMED_MAX, Table, process_key};
+use super::{ConnectedCallers, NAMED_MAX, Table, process_key};
 use crate::callers::counts::Origin;
 use crate::callers::eureka::Audience;
 use crate::callers::eureka::fetch::{Ack, CallerId, Fetch};
@@ -16,7 +16,7 @@ use crate::callers::eureka::fetch::{Ack, CallerId, Fetch};
 const IGNORES_HASHES: &str = "it asks only for deltas, which need cookies. Let it fetch full \
     lists: in eureka-js-client, set shouldUseDelta to false";
 
-impl Callers {
+impl ConnectedCallers {
     pub fn record_fetch(&self, now: Duration, audience: Audience, id: CallerId, fetch: Fetch) {
         self.lock().eureka[audience as usize].record(now, id, fetch);
     }

@@ -12,7 +12,7 @@ fn at(seconds: u64) -> Duration {
 
 #[test]
 fn caller_stats_once_after_reconnects_and_its_revision_never_decreases() {
-    let callers = Callers::default();
+    let callers = ConnectedCallers::default();
     let catalog = service("catalog");
     let old = callers.connect("w1".to_owned(), "web".to_owned(), String::new());
     callers.subscribe(old, catalog.clone());
@@ -33,7 +33,7 @@ fn caller_stats_once_after_reconnects_and_its_revision_never_decreases() {
 
 #[test]
 fn caller_with_broken_stream_counts_for_three_seconds() {
-    let callers = Callers::default();
+    let callers = ConnectedCallers::default();
     let catalog = service("catalog");
     let known = |now| {
         let all = callers.confirmations(now, &catalog).into_iter();
@@ -60,7 +60,7 @@ fn caller_with_broken_stream_counts_for_three_seconds() {
 
 #[test]
 fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
-    let callers = Callers::default();
+    let callers = ConnectedCallers::default();
     let catalog = service("catalog");
     let kind = "gRPC Go 1.80".to_owned();
     let connection = callers.connect("w1".to_owned(), "web".to_owned(), kind);
@@ -91,7 +91,7 @@ fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
 
 #[test]
 fn callers_that_are_furthest_behind_are_named() {
-    let (callers, catalog) = (Callers::default(), service("catalog"));
+    let (callers, catalog) = (ConnectedCallers::default(), service("catalog"));
     for number in 0..NAMED_MAX + 500 {
         let caller = callers.connect_client(format!("w{number}"), 5, String::new());
         callers.subscribe(caller, catalog.clone());
@@ -114,7 +114,7 @@ fn callers_that_are_furthest_behind_are_named() {
 
 #[test]
 fn ack_without_subscription_is_ignored() {
-    let callers = Callers::default();
+    let callers = ConnectedCallers::default();
     let connection = callers.connect("w1".to_owned(), "web".to_owned(), String::new());
     callers.confirm(connection, &service("cart"), 7);
     assert!(callers.confirmations(at(0), &service("cart")).is_empty());
@@ -122,7 +122,7 @@ fn ack_without_subscription_is_ignored() {
 
 #[test]
 fn identity_with_too_many_broken_streams_hides_only_its_own_callers() {
-    let callers = Callers::default();
+    let callers = ConnectedCallers::default();
     let open_and_break = |now, identity: &str, services: Vec<String>| {
         let connection = callers.connect_client(identity.to_owned(), 1, String::new());
         for name in services {

@@ -9,6 +9,9 @@ use parking_lot::Mutex;
 
 use crate::raft::storage::private_files::{close_to_others, create_directory, create_file};
 
+/// The file with the numbers of callers. It is no part of Raft's state.
+pub const CALLERS_FILE: &str = "callers";
+
 /// The files of one data directory. Tests and the simulation use an implementation in memory.
 pub trait Files: fmt::Debug + Send + Sync {
     /// Locks the directory for this process. Called again after a failure. Later reads come from

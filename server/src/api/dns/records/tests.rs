@@ -8,7 +8,7 @@ use rand::rngs::SmallRng;
 use trimtab_registry::instance::DeclaredStatus;
 
 use super::*;
-use crate::views::fallback::testing::Catalog;
+use crate::callers::views::fallback::testing::Catalog;
 
 fn group(name: &str) -> GroupName {
     GroupName::parse(name).expect("a name")

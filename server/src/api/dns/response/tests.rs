@@ -5,7 +5,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::*;
-use crate::views::fallback::testing::Catalog;
+use crate::callers::views::fallback::testing::Catalog;
 
 /// Queries a registry that has `catalog` with the groups `v1.2` and `v2`.
 fn ask(name: &Name, wanted: RecordType) -> Response {

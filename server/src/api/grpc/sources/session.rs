@@ -15,12 +15,12 @@ use trimtab_registry::printable::{chosen_name, shortened};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::source::SourceName;
 
+use crate::api::Parts;
 use crate::api::grpc::sources::write::{Writer, ended};
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
-use crate::replica::context::Context;
-use crate::replica::errors::from_invalid;
-use crate::replica::sources::StreamKey;
+use crate::errors::from_invalid;
+use crate::instances::sources::StreamKey;
 
 const PROBLEM_BYTES_MAX: usize = 512;
 
@@ -28,7 +28,7 @@ const PROBLEM_BYTES_MAX: usize = 512;
 type Known = (Revision, Vec<String>, Vec<String>);
 
 pub(super) struct Session {
-    context: Context,
+    parts: Parts,
     client: Arc<ClientConnection>,
     requests: Streaming<SyncRequest>,
     /// `None` before `open`.
@@ -43,19 +43,19 @@ pub(super) struct Session {
 impl Drop for Session {
     fn drop(&mut self) {
         if let Some(key) = &self.key {
-            self.context.sources.close(key);
+            self.parts.instances.sources.close(key);
         }
     }
 }
 
 impl Session {
     pub(super) fn new(
-        context: Context,
+        parts: Parts,
         client: Arc<ClientConnection>,
         requests: Streaming<SyncRequest>,
     ) -> Session {
         Session {
-            context,
+            parts,
             client,
             requests,
             key: None,
@@ -69,7 +69,7 @@ impl Session {
     pub(super) async fn next(&mut self) -> Result<Option<SyncResponse>, Status> {
         while self.responses.is_empty() {
             let request = tokio::select! {
-                () = self.context.stop.cancelled() => {
+                () = self.parts.cluster.stop.cancelled() => {
                     return Err(Status::unavailable("this replica stops; use another one"));
                 }
                 () = self.client.leaving.cancelled() => {
@@ -80,7 +80,7 @@ impl Session {
             let Some(request) = request else {
                 return Ok(None);
             };
-            self.context.require_serving()?;
+            self.parts.cluster.require_serving()?;
             self.handle(request.request).await?;
         }
         let response = self.responses.pop_front();
@@ -94,7 +94,7 @@ impl Session {
             (None, _) => return Err(Status::invalid_argument("the first request must be `open`")),
         };
         let writer = Writer {
-            context: self.context.clone(),
+            parts: self.parts.clone(),
             key: key.clone(),
             identity: self.client.proven()?,
         };
@@ -103,12 +103,15 @@ impl Session {
                 let namespaces = heartbeat.namespaces.iter().filter_map(|(name, problem)| {
                     Some((name.parse().ok()?, shortened(problem, PROBLEM_BYTES_MAX)))
                 });
-                self.context
-                    .sources
-                    .set_namespaces(Instant::now(), &key, namespaces.collect());
+                self.parts.instances.sources.set_namespaces(
+                    Instant::now(),
+                    &key,
+                    namespaces.collect(),
+                );
                 let problem = shortened(&heartbeat.problem, PROBLEM_BYTES_MAX);
-                let active = (self.context.sources).heartbeat(Instant::now(), &key, problem);
-                let active = active.map_err(|reason| ended(&self.context, reason))?;
+                let active =
+                    (self.parts.instances.sources).heartbeat(Instant::now(), &key, problem);
+                let active = active.map_err(|reason| ended(&self.parts, reason))?;
                 self.add_known(&key.source);
                 self.state(active)
             }
@@ -135,22 +138,26 @@ impl Session {
             name if name.is_empty() => self.client.address.to_string(),
             name => name,
         };
-        let key = self.context.sources.open(Instant::now(), source, process);
-        let key = key.map_err(|reason| ended(&self.context, reason))?;
+        let key = self
+            .parts
+            .instances
+            .sources
+            .open(Instant::now(), source, process);
+        let key = key.map_err(|reason| ended(&self.parts, reason))?;
         self.add_known(&key.source);
         self.key = Some(key);
         Ok(())
     }
 
     fn state(&self, active: bool) -> Response {
-        let cluster_id = self.context.handle.cluster_id();
+        let cluster_id = self.parts.cluster.raft.cluster_id();
         Response::State(SyncState { active, cluster_id })
     }
 
     /// Adds a response for each service whose [`KnownService`] has changed. The source must also
     /// know the services of others. Else a refused Pod could claim one after a loss of data.
     fn add_known(&mut self, source: &SourceName) {
-        let registry = self.context.handle.registry();
+        let registry = self.parts.cluster.raft.registry();
         let revision = registry.applied().revision();
         if std::mem::replace(&mut self.known_at, revision) == revision {
             return;
@@ -168,7 +175,7 @@ impl Session {
             if before.remove(service.name()).as_ref() != Some(&known)
                 && let Some(view) = service.view()
             {
-                let cluster = self.context.handle.cluster_id();
+                let cluster = self.parts.cluster.raft.cluster_id();
                 self.responses.push_back(Response::Known(KnownService {
                     route: Some(convert::known_route(cluster, &view)),
                     namespaces: known.1.clone(),
@@ -184,7 +191,7 @@ impl Session {
 async fn remove_others(writer: Writer, kept: SourceServices) -> Result<(), Status> {
     // The last active stream may have added a service just now.
     drop(writer.lock().await?);
-    let registry = writer.context.handle.registry();
+    let registry = writer.parts.cluster.raft.registry();
     let kept: BTreeSet<String> = kept.services.into_iter().collect();
     let names = registry.services_of(&writer.key.source);
     let names = names.map(|service| service.name().to_string());

@@ -15,15 +15,16 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 
+use crate::api::Parts;
 use crate::convert;
-use crate::replica::context::Context;
-use crate::replica::errors::{from_invalid, from_rejection, unexpected_outcome};
-use crate::replica::sources::{Ended, StreamKey};
+use crate::errors::{from_invalid, from_rejection, unexpected_outcome};
+use crate::instances::sources::{Ended, StreamKey};
+use crate::wall_clock;
 
 /// Writes for one stream.
 #[derive(Clone)]
 pub(super) struct Writer {
-    pub(super) context: Context,
+    pub(super) parts: Parts,
     pub(super) key: StreamKey,
     pub(super) identity: Identity,
 }
@@ -43,8 +44,8 @@ impl Writer {
     /// Waits until no other set of the source is being written. Fails if the stream is not active.
     pub(super) async fn lock(&self) -> Result<OwnedMutexGuard<()>, Status> {
         let lock = || {
-            let lock = self.context.sources.write_lock(&self.key);
-            lock.map_err(|reason| ended(&self.context, reason))
+            let lock = self.parts.instances.sources.write_lock(&self.key);
+            lock.map_err(|reason| ended(&self.parts, reason))
         };
         let guard = lock()?.lock_owned().await;
         lock().map(|_| guard)
@@ -63,7 +64,7 @@ impl Writer {
                 return Ok(result);
             }
         };
-        let (handle, at_ms) = (&self.context.handle, self.context.now_ms());
+        let (handle, at_ms) = (&self.parts.cluster.raft, wall_clock::now_ms());
         let is_of_use = |known: &KnownService| {
             (known.route.as_ref()).is_some_and(|route| route.cluster_id != handle.cluster_id())
         };
@@ -84,7 +85,8 @@ impl Writer {
             part.remove.retain(|id| {
                 self.registered(&part.service, id).is_some_and(|instance| {
                     instance.origin().is_some_and(|origin| {
-                        self.context
+                        self.parts
+                            .instances
                             .sources
                             .knows(&self.key, &origin.from.namespace)
                     })
@@ -115,7 +117,7 @@ impl Writer {
     }
 
     fn registered(&self, service: &ServiceName, id: &InstanceId) -> Option<Arc<Instance>> {
-        let registry = self.context.handle.registry();
+        let registry = self.parts.cluster.raft.registry();
         registry
             .service(service)?
             .instance(id)
@@ -159,7 +161,7 @@ impl Writer {
             if !ids.insert(instance.id.clone()) {
                 return Err("its id must occur only once".to_owned());
             }
-            let too_large = self.context.size_refusal(service, &instance.group);
+            let too_large = self.parts.cluster.size_refusal(service, &instance.group);
             too_large.map_or(Ok(instance), Err)
         };
         let checked = instances.into_iter().filter_map(|wire| {
@@ -183,11 +185,11 @@ fn refused(id: &str, reason: impl ToString) -> RefusedInstance {
     }
 }
 
-pub(super) fn ended(context: &Context, reason: Ended) -> Status {
+pub(super) fn ended(parts: &Parts, reason: Ended) -> Status {
     match reason {
         Ended::NotLeader => Status::unavailable(format!(
             "replica {} is not the leader; use another endpoint",
-            context.id
+            parts.cluster.id
         )),
         Ended::Replaced => {
             Status::aborted("this stream of the source is not the active one; open a new stream")

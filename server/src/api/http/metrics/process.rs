@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::admission::memory_overload::size_in;
+use crate::net::admission::memory_overload::size_in;
 
 pub(super) fn register(registry: &mut Registry, uptime: Duration) {
     let registry = registry.sub_registry_with_prefix("process");

@@ -8,19 +8,19 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use trimtab_proto::v1::{Alarm, ReplicaRole, ReplicaStatus};
 
-use crate::admin::cluster_status::{alarms_of, own_status};
 use crate::api::http::metrics::{Metrics, label};
+use crate::monitor::cluster_status::{alarms_of, own_status};
 
 type Label = [(&'static str, &'static str); 1];
 
 pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
-    let context = &metrics.context;
-    let status = own_status(context).await;
+    let parts = &metrics.parts;
+    let status = own_status(&parts.monitor).await;
     register_status(registry, &status);
     register_clients(registry, metrics);
 
-    let mut alarms = alarms_of(context, std::slice::from_ref(&status));
-    if let Some(of_all) = metrics.admin.last_status() {
+    let mut alarms = alarms_of(&parts.monitor, std::slice::from_ref(&status));
+    if let Some(of_all) = parts.monitor.last_status() {
         let is_new = |alarm: &&Alarm| alarms.iter().all(|own| own.kind != alarm.kind);
         let of_others: Vec<Alarm> = of_all.alarms.iter().filter(is_new).cloned().collect();
         alarms.extend(of_others);
@@ -45,16 +45,16 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
     registry.register(
         "disk_sync_duration_seconds",
         help,
-        context.handle.sync_times().histogram(),
+        parts.cluster.raft.sync_times().histogram(),
     );
     let help = "Time from a proposal of this replica until it is applied here";
     registry.register(
         "commit_duration_seconds",
         help,
-        context.handle.commit_seconds(),
+        parts.cluster.raft.commit_seconds(),
     );
     let help = "Instances that were removed because they sent no keepalives";
-    let expired = ConstCounter::new(context.timeline.expired_leases());
+    let expired = ConstCounter::new(parts.monitor.timeline.expired_leases());
     registry.register("expired_leases", help, expired);
 }
 
@@ -151,8 +151,8 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
 }
 
 fn register_clients(registry: &mut Registry, metrics: &Metrics) {
-    let context = &metrics.context;
-    let caller_stats = context.callers.caller_stats();
+    let parts = &metrics.parts;
+    let caller_stats = parts.callers.connected.caller_stats();
     let help = "xDS callers that rejected the last response and use an older one";
     registry.register("refusing_callers", help, gauge(caller_stats.refusing));
     let callers = Family::<Label, Gauge>::default();
@@ -172,26 +172,31 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     registry.register(
         "dns_answers",
         "Answers by DNS",
-        context.dns_responses.clone(),
+        parts.callers.dns_responses.clone(),
     );
     let help = "Requests that the replica refused, and connections that it closed";
-    registry.register("refused", help, metrics.admission.refusals.0.clone());
+    registry.register(
+        "refused",
+        help,
+        metrics.parts.net.admission.refusals.0.clone(),
+    );
     let dropped = Family::<Label, Counter>::default();
     for (output, count) in [
         ("log", metrics.dropped_log_lines.load(Ordering::Relaxed)),
-        ("audit", context.audit.dropped_lines()),
+        ("audit", parts.net.audit.dropped_lines()),
     ] {
         dropped.get_or_create(&[("output", output)]).inc_by(count);
     }
     let help = "Lines that were not written to the log or the audit file";
     registry.register("dropped_lines", help, dropped);
-    let failures = context
+    let failures = parts
+        .monitor
         .webhook
         .as_ref()
         .map(|sender| sender.failures.clone());
     let help = "Requests to the webhook that have failed";
     registry.register("webhook_failures", help, failures.unwrap_or_default());
-    metrics.admission.requests.register(registry);
+    metrics.parts.net.admission.requests.register(registry);
 }
 
 fn gauge(value: u64) -> ConstGauge {

@@ -16,9 +16,9 @@ use trimtab_proto::v1::{DescribeResponse, GroupStatus};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::route::WHOLE;
 
-use crate::admin::overview::RegistryStatus;
+use crate::api::Parts;
 use crate::api::http::metrics::label;
-use crate::replica::context::Context;
+use crate::monitor::overview::RegistryStatus;
 
 /// Each service adds up to 75 series.
 const SERVICES_MAX: usize = 1_000;
@@ -89,13 +89,13 @@ const GAUGES: [Definition<DescribeResponse, u32>; 2] = [
 
 #[derive(Debug)]
 pub(super) struct ServiceMetrics {
-    context: Context,
+    parts: Parts,
     status: Arc<RegistryStatus>,
 }
 
 impl ServiceMetrics {
-    pub(super) fn new(context: Context, status: Arc<RegistryStatus>) -> ServiceMetrics {
-        ServiceMetrics { context, status }
+    pub(super) fn new(parts: Parts, status: Arc<RegistryStatus>) -> ServiceMetrics {
+        ServiceMetrics { parts, status }
     }
 
     fn encode_state(
@@ -132,7 +132,7 @@ impl ServiceMetrics {
             gauges(encoder, name, help, values)?;
         }
 
-        let registry = self.context.handle.registry();
+        let registry = self.parts.cluster.raft.registry();
         let changed = services.iter().filter_map(|service| {
             let stored = registry.service(&ServiceName::parse(&service.service).ok()?)?;
             let at_ms = stored.history().map(|change| change.at_ms).max()?;
@@ -156,8 +156,8 @@ impl ServiceMetrics {
             .iter()
             .map(|service| ServiceName::parse(&service.service));
         let names: Vec<ServiceName> = names.flatten().collect();
-        let reported = self.context.reports.totals(
-            self.context.started.elapsed(),
+        let reported = self.parts.callers.reports.totals(
+            self.parts.cluster.started.elapsed(),
             &names,
             TablePeriod::Unspecified,
         );

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use trimtab_proto::latency::BOUNDS_US;
 
 use crate::api::xds::edge_config::EdgeConfig;
-use crate::load::hang_limits::WAITS_SECONDS;
+use crate::callers::reports::hang_limits::WAITS_SECONDS;
 
 /// The name of the Lua filter.
 pub(in crate::api::xds) const FILTER: &str = "trimtab.calls";

@@ -14,8 +14,8 @@ use trimtab_registry::name::ServiceName;
 
 use crate::api::xds::names;
 use crate::api::xds::report::{Report, Target};
-use crate::load::hang_limits::HangLimits;
-use crate::views::encoded_view::Published;
+use crate::callers::reports::hang_limits::HangLimits;
+use crate::callers::views::encoded_view::Published;
 
 /// The tag of a series. [`super::config`] describes it.
 struct Key<'a> {

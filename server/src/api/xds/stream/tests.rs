@@ -20,7 +20,7 @@ use crate::api::xds::resources;
 use crate::api::xds::service_state::{DRAIN_TIME, OUTAGE_DELAY};
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::snapshot::{Audience, Preferences};
-use crate::views::fallback::testing::Catalog;
+use crate::callers::views::fallback::testing::Catalog;
 
 mod announcement;
 mod caller;

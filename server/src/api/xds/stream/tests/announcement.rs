@@ -3,7 +3,7 @@
 use super::caller::{Caller, ClientKind};
 use super::{START, publish, synced_client, weights};
 use crate::api::xds::stream::Stream;
-use crate::views::fallback::testing::Catalog;
+use crate::callers::views::fallback::testing::Catalog;
 
 /// Delivers one message. The replica answers as early as it can.
 fn step(caller: &mut Caller) -> bool {

@@ -1,0 +1,35 @@
+//! Passes the revoked identities to the client of a stream.
+
+use std::collections::HashSet;
+
+use tokio::sync::watch;
+use trimtab_proto::v1::RevokedIdentities;
+
+use crate::api::Parts;
+
+/// Tells the client of one stream the revoked identities, and each change. `None`: the replica has
+/// no TLS.
+#[derive(Debug)]
+pub(crate) struct RevokedUpdates(Option<watch::Receiver<HashSet<trimtab_tls::Identity>>>);
+
+impl RevokedUpdates {
+    pub(crate) fn new(parts: &Parts) -> RevokedUpdates {
+        let mut revoked = parts.net.tls.as_ref().map(|tls| tls.credentials.revoked());
+        if let Some(revoked) = &mut revoked {
+            revoked.mark_changed();
+        }
+        RevokedUpdates(revoked)
+    }
+
+    /// All revoked identities, if they have changed since the last call.
+    pub(crate) fn next(&mut self) -> Option<RevokedIdentities> {
+        let revoked = self.0.as_mut()?;
+        if !revoked.has_changed().unwrap_or(false) {
+            return None;
+        }
+        let identities = revoked.borrow_and_update();
+        Some(RevokedIdentities {
+            identities: identities.iter().map(ToString::to_string).collect(),
+        })
+    }
+}

@@ -1,0 +1,71 @@
+//! Converts load reports from messages.
+
+use std::time::Duration;
+
+use trimtab_load::load::Load;
+use trimtab_load::samples::Samples;
+use trimtab_load::table::Table;
+use trimtab_proto::latency::{BUCKETS, Latencies};
+use trimtab_proto::v1;
+use trimtab_registry::rejection::Invalid;
+
+use crate::callers::reports::report_limit::REPORT_INTERVAL;
+use crate::callers::reports::totals::Reported;
+
+/// A duration that may be absent or, from a faulty sender, negative. Both mean none.
+fn optional_duration(duration: Option<prost_types::Duration>) -> Option<Duration> {
+    duration.and_then(|duration| trimtab_proto::duration::parse(&duration))
+}
+
+/// The time in flight that the calls in flight of one report stand for.
+pub(crate) fn time_in_flight(calls: u64) -> Duration {
+    REPORT_INTERVAL.saturating_mul(u32::try_from(calls).unwrap_or(u32::MAX))
+}
+
+/// The calls to an instance in a report.
+pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
+    Load {
+        calls: reported
+            .calls
+            .max(reported.errors.saturating_add(reported.client_errors)),
+        errors: reported.errors,
+        client_errors: reported.client_errors,
+        redirects: reported.redirects,
+        latency_total: Duration::from_micros(reported.latency_micros),
+        ..Load::default()
+    }
+}
+
+/// The load in a report.
+pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Reported, Invalid> {
+    let latencies = Latencies::from_counts(&reported.latency_buckets).map_err(|too_many| {
+        Invalid::new(
+            "load_reports.loads.latency_buckets",
+            format_args!("{} counts", too_many.0),
+            format!("must have at most {BUCKETS}"),
+        )
+    })?;
+    let errors = reported.errors.min(reported.calls);
+    // The extra report before an ack has only the calls in flight. It is no regular sample.
+    let is_sample = reported.last_call_age.is_some();
+    let table = Table::from_messages(&reported.methods);
+    let load = Load {
+        calls: reported.calls,
+        errors,
+        fallback_calls: reported.fallback_calls,
+        fallback_errors: reported.fallback_errors.min(reported.fallback_calls),
+        retried: reported.retried,
+        client_errors: reported.client_errors.min(reported.calls - errors),
+        unreachable: reported.unreachable,
+        time_in_flight: time_in_flight(if is_sample { reported.in_flight } else { 0 }),
+        latency_total: optional_duration(reported.latency_total).unwrap_or_default(),
+        latencies,
+        last_call_age: optional_duration(reported.last_call_age),
+        ..Load::default()
+    };
+    Ok(Reported {
+        load: load.with_counts_of(&table),
+        table,
+        samples: Samples::from_messages(&reported.samples),
+    })
+}

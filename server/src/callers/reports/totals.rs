@@ -1,0 +1,353 @@
+//! Adds up the load reports that this replica gets, by group, instance and identity.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use trimtab_load::load::{Called, Load};
+use trimtab_load::methods::Methods;
+use trimtab_load::samples::Samples;
+use trimtab_load::table::Table;
+use trimtab_load::totals::Series;
+use trimtab_proto::COUNTED_INSTANCES_MAX;
+use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, ServiceLoadTotals, TablePeriod};
+use trimtab_proto::latency::Latencies;
+use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::service::Service;
+use trimtab_registry::view::ServiceView;
+
+use crate::callers::reports::drained_groups::DrainedGroups;
+use crate::callers::reports::hang_limits::HangLimits;
+
+/// Maximum number of instances and of identities whose failed calls are counted for a service.
+const FAILING_MAX: usize = COUNTED_INSTANCES_MAX;
+
+/// The totals of this replica.
+#[derive(Debug)]
+pub struct Reports {
+    /// Tells these totals from those of an earlier run of the replica.
+    process_id: u64,
+    services: Mutex<HashMap<ServiceName, ServiceTotals>>,
+    drained: Mutex<HashMap<ServiceName, DrainedGroups>>,
+    pub(crate) hang_limits: Mutex<HangLimits>,
+}
+
+/// What a load in a report is about.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub struct Subject {
+    pub service: ServiceName,
+    /// Whether the calls named their group or matched a rule, instead of following the weights.
+    pub is_by_name: bool,
+    pub called: Called,
+    /// If set, the load has only the calls to this instance. The load of its group has them too.
+    pub instance: Option<InstanceId>,
+}
+
+/// The calls of one subject in one report.
+#[derive(Debug, Default)]
+pub struct Reported {
+    pub load: Load,
+    /// The same calls by method and status. Only for a group, and only from some callers.
+    pub table: Table,
+    pub samples: Samples,
+}
+
+#[derive(Debug, Default)]
+struct ServiceTotals {
+    methods: Methods,
+    by_weight: Totals,
+    by_name: Totals,
+}
+
+#[derive(Debug, Default)]
+struct Totals {
+    groups: HashMap<Called, Series>,
+    /// Callers may name no instance for a successful call.
+    instances: HashMap<(Called, InstanceId), Series>,
+    /// The calls of each identity from its first fault on, without latencies.
+    identities: HashMap<String, HashMap<Called, Series>>,
+}
+
+// === impl Subject ===
+
+impl Subject {
+    /// Calls that were made with this view. Those to `GROUP.SERVICE` count for the service.
+    pub fn new(view: &ServiceView, called: Called) -> Subject {
+        Subject {
+            service: view.group_of.as_ref().unwrap_or(&view.service).clone(),
+            is_by_name: view.group_of.is_some(),
+            called,
+            instance: None,
+        }
+    }
+
+    /// Counts the calls like calls by name, if a rule has routed them.
+    #[must_use]
+    pub fn by_rule(mut self, is_by_rule: bool) -> Subject {
+        self.is_by_name |= is_by_rule;
+        self
+    }
+}
+
+// === impl Reported ===
+
+impl From<Load> for Reported {
+    fn from(load: Load) -> Reported {
+        Reported {
+            load,
+            ..Reported::default()
+        }
+    }
+}
+
+// === impl Reports ===
+
+impl Default for Reports {
+    fn default() -> Reports {
+        Reports {
+            process_id: rand::random(),
+            services: Mutex::default(),
+            drained: Mutex::default(),
+            hang_limits: Mutex::default(),
+        }
+    }
+}
+
+impl Reports {
+    /// Adds the loads of a report. Each subject must exist, which limits the memory. `identity` is
+    /// that of the caller.
+    pub fn report(
+        &self,
+        now: Duration,
+        identity: Option<&str>,
+        loads: impl IntoIterator<Item = (Subject, impl Into<Reported>)>,
+    ) {
+        let mut loads: Vec<(Subject, Reported)> = loads
+            .into_iter()
+            .map(|(subject, calls)| (subject, calls.into()))
+            .collect();
+        for (subject, Reported { load, .. }) in &mut loads {
+            if load.unreachable > 0 && self.is_drained(now, subject) {
+                load.unreachable = 0;
+            }
+        }
+        // Faults come first, so that the other calls of the report count for the identity too.
+        loads.sort_by_cached_key(|(_, reported)| Reverse(reported.load.faults()));
+        let mut services = self.services.lock();
+        for (
+            subject,
+            Reported {
+                load,
+                table,
+                samples,
+            },
+        ) in loads
+        {
+            let service = services.entry(subject.service).or_default();
+            if service.methods.count(now, &table) {
+                let groups = service
+                    .by_weight
+                    .groups
+                    .values_mut()
+                    .chain(service.by_name.groups.values_mut());
+                groups.for_each(|series| series.retain_methods(&service.methods));
+            }
+            let totals = match (subject.is_by_name, &subject.called) {
+                (false, _) => &mut service.by_weight,
+                (true, Some(_)) => &mut service.by_name,
+                // A group without instances does not make the service fail.
+                (true, None) => continue,
+            };
+            if let Some(instance) = subject.instance {
+                totals.add_to_instance(now, (subject.called, instance), &load);
+                continue;
+            }
+            if let Some(identity) = identity {
+                totals.add_to_identity(now, identity, &subject.called, &load);
+            }
+            let series = totals.groups.entry(subject.called).or_default();
+            series.add(now, &load);
+            series.add_table(&table, &service.methods);
+            series.samples.add(now, &samples);
+        }
+    }
+
+    fn is_drained(&self, now: Duration, subject: &Subject) -> bool {
+        let drained = self.drained.lock();
+        let found = drained.get(&subject.service).zip(subject.called.as_ref());
+        found.is_some_and(|(groups, group)| groups.contains(now, group))
+    }
+
+    /// Records which groups of a service are drained. `is_served`: each group with weight has a
+    /// ready instance. Then no drain begins, which saves counting the instances.
+    pub fn update_drains(&self, now: Duration, service: &Service, is_served: bool) {
+        let mut drained = self.drained.lock();
+        let known = drained.remove(service.name());
+        if let Some(mut groups) = known.or_else(|| (!is_served).then(DrainedGroups::default)) {
+            groups.update(now, service);
+            if !groups.is_empty() {
+                drained.insert(service.name().clone(), groups);
+            }
+        }
+    }
+
+    /// Forgets the drains of a service that has ended.
+    pub fn forget_drains(&self, service: &ServiceName) {
+        self.drained.lock().remove(service);
+    }
+
+    /// Removes the totals of groups that ended.
+    pub fn retain_groups(&self, service: &ServiceName, keep: impl Fn(&Called) -> bool) {
+        let mut services = self.services.lock();
+        let Some(ServiceTotals {
+            by_weight, by_name, ..
+        }) = services.get_mut(service)
+        else {
+            return;
+        };
+        by_weight.retain_groups(&keep);
+        by_name.retain_groups(&keep);
+        if by_weight.groups.is_empty() && by_name.groups.is_empty() {
+            services.remove(service);
+        }
+    }
+
+    pub fn totals(
+        &self,
+        now: Duration,
+        services: &[ServiceName],
+        table: TablePeriod,
+    ) -> LoadResponse {
+        self.response(services, |totals| totals.messages(now, table).collect())
+    }
+
+    /// The totals of each group with a recent report.
+    pub fn active_groups(&self, now: Duration) -> LoadResponse {
+        let names: Vec<ServiceName> = self.services.lock().keys().cloned().collect();
+        let mut response = self.response(&names, |totals| {
+            let groups = totals.groups.iter();
+            let active = groups.filter(|(_, series)| series.is_active(now));
+            active
+                .map(|(called, series)| group_message(now, called, series))
+                .collect()
+        });
+        response.hang_limits = self.hang_limits.lock().own(now);
+        response
+    }
+
+    /// Leaves out the services without rows.
+    fn response(
+        &self,
+        names: &[ServiceName],
+        rows: impl Fn(&Totals) -> Vec<LoadTotals>,
+    ) -> LoadResponse {
+        let services = names.iter().filter_map(|name| {
+            // One service at a time, because the Raft thread takes this lock.
+            let services = self.services.lock();
+            let service = services.get(name)?;
+            let (by_weight, by_name) = (rows(&service.by_weight), rows(&service.by_name));
+            (!by_weight.is_empty() || !by_name.is_empty()).then(|| ServiceLoadTotals {
+                service: name.to_string(),
+                by_weight,
+                by_name,
+            })
+        });
+        LoadResponse {
+            services: services.collect(),
+            process_id: self.process_id,
+            ..LoadResponse::default()
+        }
+    }
+}
+
+// === impl Totals ===
+
+impl Totals {
+    fn retain_groups(&mut self, keep: impl Fn(&Called) -> bool) {
+        self.identities.retain(|_, groups| {
+            groups.retain(|called, _| keep(called));
+            !groups.is_empty()
+        });
+        self.instances.retain(|(called, _), _| keep(called));
+        self.groups.retain(|called, _| keep(called));
+    }
+
+    fn add_to_instance(&mut self, now: Duration, instance: (Called, InstanceId), load: &Load) {
+        if !self.instances.contains_key(&instance) {
+            make_room(&mut self.instances, |series| {
+                (series.recent_errors(now), series.recent_calls(now))
+            });
+        }
+        self.instances.entry(instance).or_default().add(now, load);
+    }
+
+    fn add_to_identity(&mut self, now: Duration, identity: &str, called: &Called, load: &Load) {
+        if !self.identities.contains_key(identity) {
+            if load.faults() == 0 {
+                return;
+            }
+            make_room(&mut self.identities, |groups| {
+                let errors = groups.values().map(|series| series.recent_errors(now));
+                errors.fold(0, u64::saturating_add)
+            });
+        }
+        let groups = self.identities.entry(identity.to_owned()).or_default();
+        let load = Load {
+            latency_total: Duration::ZERO,
+            latencies: Latencies::default(),
+            ..*load
+        };
+        groups.entry(called.clone()).or_default().add(now, &load);
+    }
+
+    fn messages(&self, now: Duration, table: TablePeriod) -> impl Iterator<Item = LoadTotals> {
+        let of_group =
+            move |(called, series): (&Called, &Series)| group_message(now, called, series);
+        let instances = self
+            .instances
+            .iter()
+            .map(move |((called, id), series)| LoadTotals {
+                instance_id: id.to_string(),
+                ..of_group((called, series))
+            });
+        let identities = self.identities.iter().flat_map(move |(identity, groups)| {
+            groups.iter().map(move |group| LoadTotals {
+                identity: identity.clone(),
+                ..of_group(group)
+            })
+        });
+        let groups = self.groups.iter().map(move |(called, series)| LoadTotals {
+            methods: series.table(now, table),
+            samples: match table {
+                TablePeriod::Total => series.samples.to_messages(),
+                _ => Vec::new(),
+            },
+            ..of_group((called, series))
+        });
+        groups.chain(instances).chain(identities)
+    }
+}
+
+fn group_message(now: Duration, called: &Called, series: &Series) -> LoadTotals {
+    let group = called.as_ref().map(GroupName::to_string);
+    LoadTotals {
+        group: group.unwrap_or_default(),
+        ..series.message(now)
+    }
+}
+
+/// Makes room for one more key: forgets the one with the lowest rank.
+fn make_room<K: Clone + Eq + Hash, V, R: Ord>(counts: &mut HashMap<K, V>, rank: impl Fn(&V) -> R) {
+    if counts.len() < FAILING_MAX {
+        return;
+    }
+    let fewest = counts.iter().min_by_key(|(_, count)| rank(count));
+    if let Some(fewest) = fewest.map(|(key, _)| key.clone()) {
+        counts.remove(&fewest);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,97 @@
+//! Notifies all watch streams when this replica stops or has no leader, and when an identity is
+//! revoked.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use trimtab_tls::Identity;
+
+use crate::callers::views::notifier::Notifier;
+use crate::raft::health::Health;
+
+/// State of the replica. Streams read it each time they are woken, so it uses atomics.
+#[derive(Debug, Default)]
+pub struct ServerState {
+    is_cut_off: AtomicBool,
+    is_stopping: AtomicBool,
+    streams: Mutex<Streams>,
+}
+
+#[derive(Debug, Default)]
+struct Streams {
+    next: u64,
+    notifiers: BTreeMap<u64, Arc<Notifier>>,
+}
+
+/// Registration of a stream's notifier. Dropping it unsubscribes.
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    number: u64,
+    server_state: Arc<ServerState>,
+}
+
+impl ServerState {
+    /// Updates the state until the replica stops.
+    pub async fn run(
+        self: Arc<ServerState>,
+        mut health: watch::Receiver<Health>,
+        mut revoked: Option<watch::Receiver<HashSet<Identity>>>,
+        stop: CancellationToken,
+    ) {
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => break,
+                changed = health.changed() => if changed.is_err() {
+                    break stop.cancelled().await;
+                },
+                Some(Ok(())) = async { Some(revoked.as_mut()?.changed().await) } => {}
+            }
+            let now = health.borrow_and_update().is_cut_off();
+            self.is_cut_off.store(now, Ordering::Release);
+            self.notify_all();
+        }
+        self.is_stopping.store(true, Ordering::Release);
+        self.notify_all();
+    }
+
+    /// A copy of [`Health::is_cut_off`], which thousands of streams can read without a lock.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Acquire)
+    }
+
+    /// Wakes `notifier` when the state changes.
+    pub(crate) fn subscribe(self: &Arc<ServerState>, notifier: &Arc<Notifier>) -> Subscription {
+        let mut streams = self.streams();
+        let number = streams.next;
+        streams.next += 1;
+        streams.notifiers.insert(number, Arc::clone(notifier));
+        Subscription {
+            number,
+            server_state: Arc::clone(self),
+        }
+    }
+
+    fn notify_all(&self) {
+        for notifier in self.streams().notifiers.values() {
+            notifier.wake();
+        }
+    }
+
+    fn streams(&self) -> MutexGuard<'_, Streams> {
+        self.streams.lock()
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.server_state.streams().notifiers.remove(&self.number);
+    }
+}

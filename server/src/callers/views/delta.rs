@@ -1,0 +1,185 @@
+//! The difference between two views of a service (pure).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use trimtab_registry::instance::{Instance, Status};
+use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::view::ServiceView;
+
+/// The parts of a service that changed between two revisions. The view of the later revision has
+/// their new state. Consecutive steps can be merged.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Step {
+    /// Revision of the old view.
+    pub from: u64,
+    /// Revision of the new view.
+    pub to: u64,
+    /// The weights, or the order of their buckets.
+    pub weights: bool,
+    pub rules: bool,
+    pub policy: bool,
+    pub route_revision: bool,
+    /// The revision of the last reuse of an address.
+    pub address_reuse: bool,
+    pub canary: bool,
+    /// Groups that were added or removed, or whose state changed.
+    pub groups: BTreeSet<GroupName>,
+    /// Instances that were added, removed or changed.
+    pub instances: BTreeMap<InstanceId, Extent>,
+    /// Whether no command waits for its acks: only instances joined or changed, by themselves.
+    pub is_routine: bool,
+}
+
+/// How much of an instance changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Extent {
+    /// Its status alone.
+    Status,
+    /// More than the status, or the instance was added or removed.
+    Whole,
+}
+
+impl Step {
+    /// Compares two views of a service. Instances with the same address in memory are equal.
+    pub fn between(old: &ServiceView, new: &ServiceView) -> Step {
+        let (before, after) = (old.effective_route(), new.effective_route());
+        let same_route = Arc::ptr_eq(before, after);
+        let groups = changed_groups(old, new);
+        let instances = changed_instances(&old.instances, &new.instances);
+        let is_routine = old.route_revision == new.route_revision
+            && groups.is_empty()
+            && !instances.is_empty()
+            && (instances.keys())
+                .all(|id| is_routine(old.instances.get(id), new.instances.get(id)));
+        Step {
+            from: old.revision.0,
+            to: new.revision.0,
+            weights: !same_route
+                && (before.weights != after.weights || before.bucket_order != after.bucket_order),
+            rules: !same_route && before.rules != after.rules,
+            policy: !same_route && before.policy != after.policy,
+            route_revision: old.route_revision != new.route_revision,
+            address_reuse: old.address_reuse != new.address_reuse,
+            canary: old.canary != new.canary,
+            groups,
+            instances,
+            is_routine,
+        }
+    }
+
+    pub fn extend(&mut self, next: &Step) {
+        self.to = next.to;
+        self.weights |= next.weights;
+        self.rules |= next.rules;
+        self.policy |= next.policy;
+        self.route_revision |= next.route_revision;
+        self.address_reuse |= next.address_reuse;
+        self.canary |= next.canary;
+        self.is_routine &= next.is_routine;
+        self.groups.extend(next.groups.iter().cloned());
+        for (id, extent) in &next.instances {
+            let known = self.instances.entry(id.clone()).or_insert(*extent);
+            *known = (*known).max(*extent);
+        }
+    }
+}
+
+/// Commands wait for callers after a removal, a drain, and an operator's change of an instance.
+fn is_routine(before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> bool {
+    let set_by_operator =
+        |instance: &Instance| (instance.force_drained, instance.capacity_override);
+    after.is_some_and(|after| {
+        after.status() != Status::Draining
+            && before.is_none_or(|before| set_by_operator(before) == set_by_operator(after))
+    })
+}
+
+fn changed_groups(old: &ServiceView, new: &ServiceView) -> BTreeSet<GroupName> {
+    if old.groups == new.groups {
+        return BTreeSet::new();
+    }
+    let (before, after): (BTreeSet<_>, BTreeSet<_>) =
+        (old.groups.iter().collect(), new.groups.iter().collect());
+    let changed = before.symmetric_difference(&after);
+    changed.map(|(name, _)| name.clone()).collect()
+}
+
+/// The instances that changed. Both lists are sorted by id.
+fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<InstanceId, Extent> {
+    let mut changed = BTreeMap::new();
+    let (mut olds, mut news) = (old.iter().peekable(), new.iter().peekable());
+    loop {
+        let (extent, instance) = match (olds.peek(), news.peek()) {
+            (None, None) => return changed,
+            (Some(before), Some(after)) if Arc::ptr_eq(before, after) => {
+                olds.next();
+                news.next();
+                continue;
+            }
+            (Some(before), Some(after)) if before.id() == after.id() => {
+                let extent = extent(before, after);
+                olds.next();
+                (extent, news.next())
+            }
+            (Some(before), after) if after.is_none_or(|after| before.id() < after.id()) => {
+                (Some(Extent::Whole), olds.next())
+            }
+            _ => (Some(Extent::Whole), news.next()),
+        };
+        changed.extend(
+            extent
+                .zip(instance.map(|instance| instance.id().clone()))
+                .map(|(e, id)| (id, e)),
+        );
+    }
+}
+
+/// How much changed of the data that callers use; `None` if nothing did.
+fn extent(before: &Instance, after: &Instance) -> Option<Extent> {
+    let same = before.group() == after.group()
+        && before.address() == after.address()
+        && before.zone() == after.zone()
+        && before.capacity() == after.capacity()
+        && before.metadata() == after.metadata()
+        && before.tls_identity() == after.tls_identity();
+    if same {
+        (before.status() != after.status()).then_some(Extent::Status)
+    } else {
+        Some(Extent::Whole)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_registry::instance::DeclaredStatus;
+
+    use super::*;
+    use crate::callers::views::fallback::testing::Catalog;
+
+    fn step(change: impl FnOnce(&mut Catalog)) -> Step {
+        let mut catalog = Catalog::with(&[("v1", 3), ("v2", 3)]);
+        let before = catalog.view();
+        change(&mut catalog);
+        Step::between(&before, &catalog.view())
+    }
+
+    #[test]
+    fn changes_that_commands_wait_for_are_not_routine() {
+        let mut joined = step(|catalog| drop(catalog.register("v1", "new", "127.0.0.1:1", "a", 1)));
+        assert!(joined.is_routine);
+        assert!(step(|catalog| catalog.suspect(&["v1-0"])).is_routine);
+        let awaited = [
+            step(|catalog| catalog.weigh(&[("v1", 5_000), ("v2", 5_000)])),
+            step(|catalog| catalog.tear_down("v2")),
+            step(|catalog| catalog.drain("v1-0")),
+            step(|catalog| catalog.declare("v1-0", DeclaredStatus::Draining)),
+            step(|catalog| catalog.deregister("v1-0")),
+        ];
+        for step in &awaited {
+            assert!(!step.is_routine, "{step:?}");
+        }
+        joined.extend(&awaited[0]);
+        assert!(!joined.is_routine);
+    }
+}

@@ -1,0 +1,440 @@
+//! The latest view of each service, encoded once and shared by all readers and callers.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use dashmap::DashMap;
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use tokio::sync::{Notify, watch};
+use tokio::task::yield_now;
+use tokio::time::sleep;
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::source::SourceNamespace;
+use trimtab_registry::state::Registry;
+use trimtab_registry::view::ServiceView;
+
+use crate::callers::views::encoded_view::{Published, PublishedView};
+use crate::callers::views::listeners::{Listener, Listeners, Position};
+use crate::callers::views::notifier::Notifier;
+
+/// How often the views of groups are updated if no caller reads them.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The latest views of all services. One thread publishes them; reads do not wait for it.
+#[derive(Debug)]
+pub struct Views {
+    services: DashMap<ServiceName, Arc<WatchedService>>,
+    revision: AtomicU64,
+    /// Services whose callers are being woken. Each is in the list once.
+    to_wake: Mutex<VecDeque<Arc<WatchedService>>>,
+    has_to_wake: Notify,
+    /// Changes when a service begins, ends, or allows other namespaces.
+    service_list: watch::Sender<u64>,
+    /// The namespaces that each service allows. No list is empty.
+    namespaces: DashMap<ServiceName, Vec<SourceNamespace>>,
+}
+
+/// One service, or one watched name of a group: its latest view and its callers.
+#[derive(Debug)]
+struct WatchedService {
+    latest: RwLock<Arc<Published>>,
+    listeners: Mutex<Listeners>,
+    /// If this is the name of a group: the number of changes of its service.
+    group_changes: AtomicU64,
+    /// Number of these changes that `latest` has.
+    computed_changes: AtomicU64,
+    /// Held while the view of a group is computed.
+    computing: Mutex<()>,
+}
+
+#[derive(Debug)]
+pub struct Subscription {
+    position: Position,
+    listener: Arc<Listener>,
+    watched: Arc<WatchedService>,
+    views: Arc<Views>,
+}
+
+impl Views {
+    pub fn new() -> Arc<Views> {
+        Arc::new(Views {
+            services: DashMap::new(),
+            revision: AtomicU64::new(0),
+            to_wake: Mutex::default(),
+            has_to_wake: Notify::new(),
+            service_list: watch::Sender::new(0),
+            namespaces: DashMap::new(),
+        })
+    }
+
+    /// Wakes the callers of services that changed, in batches. So the answer to a
+    /// change, and all other requests, do not wait for thousands of callers.
+    pub async fn run(&self) {
+        let wake = async {
+            loop {
+                self.has_to_wake.notified().await;
+                while self.wake_batch() {
+                    requeue().await;
+                }
+            }
+        };
+        tokio::join!(wake, self.refresh_groups());
+    }
+
+    /// Updates the views of groups whose callers read nothing. Otherwise each name would keep
+    /// another old view in memory.
+    async fn refresh_groups(&self) {
+        loop {
+            sleep(REFRESH_INTERVAL).await;
+            let outdated = self.services.iter().filter(|entry| entry.is_outdated());
+            let outdated: Vec<ServiceName> = outdated.map(|entry| entry.key().clone()).collect();
+            for name in outdated {
+                self.latest(&name);
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Wakes the next batch of callers. Returns false if there was none.
+    pub fn wake_batch(&self) -> bool {
+        let Some(watched) = self.to_wake().pop_front() else {
+            return false;
+        };
+        let has_more = watched.listeners().wake_batch();
+        if has_more {
+            self.to_wake().push_back(watched);
+        }
+        true
+    }
+
+    fn to_wake(&self) -> MutexGuard<'_, VecDeque<Arc<WatchedService>>> {
+        self.to_wake.lock()
+    }
+
+    /// The log index up to which the views are current.
+    pub fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Acquire)
+    }
+
+    /// The latest view of a service, or of one group that is named as `GROUP.SERVICE`.
+    pub fn latest(&self, service: &ServiceName) -> Arc<Published> {
+        let watched = self.services.get(service);
+        match watched.map(|watched| Arc::clone(&watched)) {
+            Some(watched) => self.read(service, &watched),
+            None => {
+                let revision = self.revision();
+                let group = self.group(service);
+                group.unwrap_or_else(|| Arc::new(Published::Absent(revision)))
+            }
+        }
+    }
+
+    /// The latest view of a watched name. The view of a group is computed here, not when its
+    /// service changes: a service can have a hundred groups, and the Raft thread publishes the
+    /// changes.
+    fn read(&self, name: &ServiceName, watched: &WatchedService) -> Arc<Published> {
+        if watched.is_outdated() {
+            let _computing = watched.computing.lock();
+            let changes = watched.group_changes.load(Ordering::Acquire);
+            let before = watched.latest();
+            if watched.is_outdated() && !before.is_service() {
+                let callers = watched.listeners().len();
+                watched.advance(self.group_or_absent(name, before.present(), callers));
+            }
+            watched.computed_changes.store(changes, Ordering::Release);
+        }
+        watched.latest()
+    }
+
+    /// The view of a group for its callers, with the difference from the one before, or `Absent`.
+    fn group_or_absent(
+        &self,
+        name: &ServiceName,
+        before: Option<&PublishedView>,
+        callers: usize,
+    ) -> Published {
+        let revision = self.revision();
+        match self
+            .group(name)
+            .as_ref()
+            .and_then(|published| published.present())
+        {
+            Some(group) => {
+                let mut view = PublishedView::after(before, group.view.clone(), callers);
+                view.share_encoder(Some(group));
+                Published::Present(Box::new(view))
+            }
+            None => Published::Absent(revision),
+        }
+    }
+
+    /// The view of the group that is named as `GROUP.SERVICE`.
+    fn group(&self, name: &ServiceName) -> Option<Arc<Published>> {
+        let (group, service) = name.as_group_of_service()?;
+        let service = self.services.get(&service)?.latest();
+        let service = service.present().filter(|_| service.is_service())?;
+        service.of_group(&group)
+    }
+
+    pub fn services(&self) -> BTreeSet<ServiceName> {
+        let exists = |watched: &WatchedService| watched.latest().is_service();
+        let existing = self.services.iter().filter(|entry| exists(entry));
+        existing.map(|entry| entry.key().clone()).collect()
+    }
+
+    /// Changes when a service begins, ends, or allows other namespaces.
+    pub fn service_list(&self) -> watch::Receiver<u64> {
+        self.service_list.subscribe()
+    }
+
+    /// Subscribes to a service, which need not exist. `notifier` is notified now and after each
+    /// change. A slow caller skips to the latest view: nothing is queued.
+    pub fn subscribe(
+        self: &Arc<Views>,
+        service: &ServiceName,
+        notifier: &Arc<Notifier>,
+    ) -> Subscription {
+        let listener = Arc::new(Listener::new(service, notifier));
+        // It may be the name of a group.
+        let unknown = || WatchedService::new(1);
+        // The listener is added while the entry is locked, so that `forget` does not remove the
+        // entry as unused.
+        let entry = self.services.entry(service.clone()).or_insert_with(unknown);
+        let watched = Arc::clone(&entry);
+        let position = watched.listeners().add(Arc::clone(&listener));
+        drop(entry);
+        listener.notify();
+        Subscription {
+            position,
+            listener,
+            watched,
+            views: Arc::clone(self),
+        }
+    }
+
+    pub fn publish<'a>(
+        &self,
+        registry: &Registry,
+        changed: impl IntoIterator<Item = &'a ServiceName>,
+    ) {
+        let revision = registry.applied().index;
+        let mut groups = Vec::new();
+        for service in changed {
+            self.set_namespaces(service, registry.allowed_in(service));
+            let before = self.services.get(service).map(|watched| watched.latest());
+            match registry.view(service) {
+                Some(view) => self.put(service, view),
+                None => {
+                    self.end(service, revision);
+                    groups.push(service.clone());
+                }
+            }
+            groups.extend(self.followed_groups(registry, service, before.as_deref()));
+        }
+        self.revision.store(revision, Ordering::Release);
+        for name in groups {
+            let watched = self.services.get(&name);
+            if let Some(watched) = watched.map(|watched| Arc::clone(&watched)) {
+                watched.group_changes.fetch_add(1, Ordering::Release);
+                self.wake(watched);
+            }
+        }
+    }
+
+    /// Whether a service may have instances in this namespace.
+    pub fn allows(&self, service: &ServiceName, namespace: &SourceNamespace) -> bool {
+        self.namespaces
+            .get(service)
+            .is_some_and(|allowed| allowed.contains(namespace))
+    }
+
+    /// Publishes the namespaces of all services. An operator's decision about one changes no view.
+    pub fn publish_namespaces(&self, registry: &Registry) {
+        for (service, allowed) in registry.allowed() {
+            self.set_namespaces(service, allowed);
+        }
+    }
+
+    fn set_namespaces(&self, service: &ServiceName, allowed: &[SourceNamespace]) {
+        let before = match allowed {
+            [] => self.namespaces.remove(service).map(|(_, before)| before),
+            _ => self.namespaces.insert(service.clone(), allowed.to_vec()),
+        };
+        if before.unwrap_or_default() != allowed {
+            self.service_list
+                .send_modify(|count| *count = count.wrapping_add(1));
+        }
+    }
+
+    /// Watched names of groups of a service, also of groups that ended.
+    fn followed_groups(
+        &self,
+        registry: &Registry,
+        service: &ServiceName,
+        before: Option<&Published>,
+    ) -> Vec<ServiceName> {
+        let ended = before.and_then(Published::present).into_iter();
+        let ended = ended.flat_map(|published| published.view.groups.iter().map(|group| &group.0));
+        let groups = registry.service(service).into_iter();
+        let groups = groups.flat_map(|service| service.groups().map(|group| &group.name));
+        let groups: BTreeSet<&GroupName> = groups.chain(ended).collect();
+        let names = groups
+            .into_iter()
+            .filter_map(|group| service.of_group(group));
+        names
+            .filter(|name| self.services.contains_key(name))
+            .collect()
+    }
+
+    /// Publishes all views, after the whole registry was replaced.
+    pub fn replace(&self, registry: &Registry) {
+        let known: Vec<ServiceName> = registry
+            .services()
+            .map(|service| service.name().clone())
+            .collect();
+        let ended: Vec<ServiceName> = self
+            .services
+            .iter()
+            .map(|entry| entry.key().clone())
+            .filter(|name| registry.service(name).is_none())
+            .collect();
+        self.publish(registry, known.iter().chain(&ended));
+    }
+
+    fn put(&self, service: &ServiceName, view: ServiceView) {
+        // Only this thread publishes, so what is read here is still the latest
+        // when the entry is locked.
+        let (latest, callers) = match self.services.get(service) {
+            Some(watched) => (Some(watched.latest()), watched.listeners().len()),
+            None => (None, 0),
+        };
+        let before = latest.as_ref().and_then(|published| published.present());
+        let mut published = PublishedView::after(before.filter(|_| callers > 0), view, callers);
+        published.share_encoder(before);
+        self.set(service, Published::Present(Box::new(published)));
+    }
+
+    fn end(&self, service: &ServiceName, revision: u64) {
+        if self.services.contains_key(service) {
+            self.set(service, Published::Absent(revision));
+        }
+        self.forget(service);
+    }
+
+    fn set(&self, service: &ServiceName, published: Published) {
+        let absent = || WatchedService::new(0);
+        let exists = published.is_service();
+        let entry = self.services.entry(service.clone()).or_insert_with(absent);
+        // The view is replaced while the entry is locked, so that the entry is not removed in
+        // between.
+        let before = entry.replace(published);
+        let watched = Arc::clone(&entry);
+        drop(entry);
+        self.wake(watched);
+        if before.is_service() != exists {
+            self.service_list
+                .send_modify(|count| *count = count.wrapping_add(1));
+        }
+        // A large view is dropped without a lock.
+        drop(before);
+    }
+
+    fn wake(&self, watched: Arc<WatchedService>) {
+        let has_begun = watched.listeners().changed();
+        if has_begun {
+            self.to_wake().push_back(watched);
+            self.has_to_wake.notify_one();
+        }
+    }
+
+    /// Removes a name without a service and without callers.
+    fn forget(&self, service: &ServiceName) {
+        self.services.remove_if(service, |_, watched| {
+            watched.listeners().is_empty() && !watched.latest().is_service()
+        });
+    }
+}
+
+/// Continues after the tasks that are ready now. `yield_now` may continue earlier, and then the run
+/// queue would grow to all callers.
+async fn requeue() {
+    let mut has_waited = false;
+    poll_fn(|context| {
+        if mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+// === impl WatchedService ===
+
+impl WatchedService {
+    fn new(group_changes: u64) -> Arc<WatchedService> {
+        Arc::new(WatchedService {
+            latest: RwLock::new(Arc::new(Published::Absent(0))),
+            listeners: Mutex::default(),
+            group_changes: AtomicU64::new(group_changes),
+            computed_changes: AtomicU64::new(0),
+            computing: Mutex::default(),
+        })
+    }
+
+    /// Whether the view of the group must be computed.
+    fn is_outdated(&self) -> bool {
+        let computed = self.computed_changes.load(Ordering::Acquire);
+        computed < self.group_changes.load(Ordering::Acquire)
+    }
+
+    fn latest(&self) -> Arc<Published> {
+        let latest = self.latest.read();
+        Arc::clone(&latest)
+    }
+
+    fn replace(&self, published: Published) -> Arc<Published> {
+        let mut latest = self.latest.write();
+        mem::replace(&mut *latest, Arc::new(published))
+    }
+
+    /// Replaces an older view of a group. The name may be that of a service by now.
+    fn advance(&self, published: Published) {
+        let mut latest = self.latest.write();
+        if latest.revision() < published.revision() && !latest.is_service() {
+            *latest = Arc::new(published);
+        }
+    }
+
+    fn listeners(&self) -> MutexGuard<'_, Listeners> {
+        self.listeners.lock()
+    }
+}
+
+// === impl Subscription ===
+
+impl Subscription {
+    /// The latest view. The notifier is notified when it changes.
+    pub fn latest(&self) -> Arc<Published> {
+        // In this order, so that a change in between notifies again.
+        self.listener.rearm();
+        self.views.read(&self.listener.service, &self.watched)
+    }
+
+    /// Notifies the caller although nothing changed.
+    pub fn notify(&self) {
+        self.listener.notify();
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.watched.listeners().remove(self.position);
+        self.views.forget(&self.listener.service);
+    }
+}

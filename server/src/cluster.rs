@@ -1,0 +1,111 @@
+//! This replica as a member of its cluster: its readiness, the other members, and their version.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use self::size_quota::Quota;
+use crate::raft::handle::Handle;
+use crate::raft::other_clusters::OtherClusters;
+use crate::raft::storage::disk_usage::DiskUsageMeter;
+use crate::raft::transport::Peers;
+use crate::tasks::Supervisor;
+
+pub(crate) mod members;
+mod readiness;
+mod removed_member;
+pub(crate) mod save_snapshot;
+pub mod size_quota;
+mod version;
+
+/// How long a registry that was created without data counts as new. Instances of a lost registry
+/// need a few seconds to register again.
+pub const NEW_FOR: Duration = Duration::from_secs(10);
+
+/// The handle of this part.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    /// The id of this replica.
+    pub(crate) id: u64,
+    /// Proposes commands and reads the registry.
+    pub(crate) raft: Handle,
+    /// Connections to the other replicas.
+    pub(crate) peers: Peers,
+    pub(crate) disk: DiskUsageMeter,
+    /// Detects other clusters that know this replica.
+    pub(crate) other_clusters: OtherClusters,
+    pub(crate) started: Instant,
+    /// The end of [`NEW_FOR`], if this process created the registry.
+    pub(crate) new_until: Option<Instant>,
+    /// After a restore: the time from which views are served.
+    pub(crate) settles_at: Option<Instant>,
+    /// Cancelled when the replica stops or was removed. It ends all streams.
+    pub(crate) stop: CancellationToken,
+    quota: Quota,
+    /// One permit for each snapshot that is being sent.
+    saves: Arc<Semaphore>,
+}
+
+/// How this process has started.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Startup {
+    pub(crate) at: Instant,
+    /// Whether it has created the cluster.
+    pub(crate) is_new_cluster: bool,
+    /// After a restore: the time that instances get to register again.
+    pub(crate) settles_for: Option<Duration>,
+}
+
+impl Cluster {
+    pub(crate) fn start(
+        tasks: &Supervisor,
+        raft: Handle,
+        peers: Peers,
+        disk: DiskUsageMeter,
+        startup: Startup,
+        stop: CancellationToken,
+    ) -> Arc<Cluster> {
+        if let Some(settle) = startup.settles_for {
+            info!(
+                ?settle,
+                "restored from a snapshot; callers get no answers until instances have registered \
+                 again"
+            );
+        }
+        let cluster = Arc::new(Cluster {
+            id: peers.own().id,
+            raft,
+            peers,
+            disk,
+            other_clusters: OtherClusters::default(),
+            started: startup.at,
+            new_until: startup.is_new_cluster.then_some(startup.at + NEW_FOR),
+            settles_at: startup.settles_for.map(|settle| startup.at + settle),
+            stop,
+            quota: Quota::default(),
+            saves: Arc::new(Semaphore::new(save_snapshot::SAVES_MAX)),
+        });
+        tasks.restarting("heartbeats", &cluster.peers, Peers::send_heartbeats);
+        tasks.restarting("health", &cluster.raft, Handle::check_health);
+        tasks.restarting("removal-check", &cluster, removed_member::find_out);
+        tasks.restarting("stop-at-removal", &cluster, Cluster::stop_when_removed);
+        tasks.restarting("cluster-version", &cluster, |cluster| async move {
+            let raise = |_| version::raise(&cluster.raft, &cluster.peers);
+            cluster.raft.while_leading(raise).await;
+        });
+        cluster
+    }
+
+    /// Ends the streams of callers and instances when this replica was removed, so that they move
+    /// to other replicas. The replica itself may have to run a little longer (`raft::removal`).
+    async fn stop_when_removed(self: Arc<Self>) {
+        let mut status = self.raft.status();
+        if status.wait_for(|status| status.removed).await.is_ok() {
+            self.stop.cancel();
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! Membership changes. Any replica accepts them and forwards them to the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+use trimtab_proto::v1::cluster_client::ClusterClient;
+use trimtab_proto::v1::{
+    AddReplicaRequest, AddReplicaResponse, Members, PromoteReplicaRequest, PromoteReplicaResponse,
+    ReadmitReplicaRequest, ReadmitReplicaResponse, RemoveReplicaRequest, RemoveReplicaResponse,
+    TransferLeadershipRequest, TransferLeadershipResponse,
+};
+use trimtab_registry::text::{Actor, Identity, Reason};
+
+use crate::cluster::Cluster;
+use crate::errors::from_invalid;
+use crate::raft::conf_change::{Change, ChangeError};
+use crate::raft::error::ProposeError;
+use crate::raft::membership::{Member, Record};
+use crate::raft::transport::identify_at;
+use crate::wall_clock;
+
+mod readmit;
+
+/// How long a request waits for a leader: one or two elections.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long the leader may take for one change.
+const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// How long to retry a refused change. It may be refused because another one is in progress, or
+/// because a new leader has not received an answer of all members yet.
+const RETRY_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Metadata key of forwarded requests, with the identity of the client. They are not forwarded
+/// again, so two replicas with different leaders cause no loop.
+pub(crate) const FORWARDED_FOR: &str = "trimtab-forwarded-for-bin";
+
+type Leader = ClusterClient<Channel>;
+
+/// The client that asked for a membership change.
+#[derive(Debug)]
+pub(crate) struct Requester {
+    pub(crate) identity: Identity,
+    /// Whether the request has [`FORWARDED_FOR`].
+    pub(crate) is_forwarded: bool,
+}
+
+impl Cluster {
+    /// Adds a replica without a vote.
+    pub(crate) async fn add_replica(
+        self: &Arc<Self>,
+        client: Requester,
+        request: AddReplicaRequest,
+    ) -> Result<AddReplicaResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.add_replica(request).await };
+        run_on_leader(self, client, request, add, forward).await
+    }
+
+    /// Gives a replica a vote.
+    pub(crate) async fn promote_replica(
+        self: &Arc<Self>,
+        client: Requester,
+        request: PromoteReplicaRequest,
+    ) -> Result<PromoteReplicaResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.promote_replica(request).await };
+        run_on_leader(self, client, request, promote, forward).await
+    }
+
+    /// Removes a replica permanently.
+    pub(crate) async fn remove_replica(
+        self: &Arc<Self>,
+        client: Requester,
+        request: RemoveReplicaRequest,
+    ) -> Result<RemoveReplicaResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.remove_replica(request).await };
+        run_on_leader(self, client, request, remove, forward).await
+    }
+
+    /// Takes back a replica that lost its data, without a vote.
+    pub(crate) async fn readmit_replica(
+        self: &Arc<Self>,
+        client: Requester,
+        request: ReadmitReplicaRequest,
+    ) -> Result<ReadmitReplicaResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.readmit_replica(request).await };
+        run_on_leader(self, client, request, readmit::readmit, forward).await
+    }
+
+    /// Makes another replica the leader.
+    pub(crate) async fn transfer_leadership(
+        self: &Arc<Self>,
+        client: Requester,
+        request: TransferLeadershipRequest,
+    ) -> Result<TransferLeadershipResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.transfer_leadership(request).await };
+        let execute = |cluster, request, _| transfer_leadership(cluster, request);
+        run_on_leader(self, client, request, execute, forward).await
+    }
+}
+
+/// Runs `execute` if this replica leads. Otherwise sends the request to the leader with `forward`.
+async fn run_on_leader<Q: Clone, A, E, F>(
+    cluster: &Arc<Cluster>,
+    client: Requester,
+    request: Q,
+    execute: impl Fn(Arc<Cluster>, Q, Identity) -> E,
+    forward: impl Fn(Leader, Request<Q>) -> F,
+) -> Result<A, Status>
+where
+    E: Future<Output = Result<A, Status>>,
+    F: Future<Output = Result<Response<A>, Status>>,
+{
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    loop {
+        let leader = cluster.raft.status().borrow().leader();
+        let refused = match leader {
+            Some(id) if id == cluster.id => {
+                match execute(cluster.clone(), request.clone(), client.identity.clone()).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(status) => status,
+                }
+            }
+            Some(_) if client.is_forwarded => not_leading(cluster),
+            Some(id) => {
+                match forward_to(cluster, id, request.clone(), &client.identity, &forward).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(status) => status,
+                }
+            }
+            None => not_leading(cluster),
+        };
+        // UNAVAILABLE means that nothing was changed, so it is safe to retry.
+        if refused.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline
+        {
+            return Err(refused);
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn not_leading(cluster: &Cluster) -> Status {
+    Status::unavailable(format!(
+        "replica {} has no leader, and only a leader can make this change. To see which replicas \
+         are down: trimtab cluster status",
+        cluster.id
+    ))
+}
+
+async fn forward_to<Q, A, F>(
+    cluster: &Cluster,
+    leader: u64,
+    request: Q,
+    identity: &Identity,
+    forward: impl Fn(Leader, Request<Q>) -> F,
+) -> Result<A, Status>
+where
+    F: Future<Output = Result<Response<A>, Status>>,
+{
+    let channel = cluster.peers.channel(leader);
+    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+    let mut request = Request::new(request);
+    let named = MetadataValue::from_bytes(identity.as_str().as_bytes());
+    request.metadata_mut().insert_bin(FORWARDED_FOR, named);
+    let answer = forward(Leader::new(channel), request);
+    match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, answer).await {
+        Ok(Ok(answer)) => Ok(answer.into_inner()),
+        // An error without a source came from the leader. Otherwise the connection broke, and the
+        // leader may have made the change.
+        Ok(Err(status)) if std::error::Error::source(&status).is_none() => Err(status),
+        Ok(Err(status)) => Err(Status::unknown(format!(
+            "replica {leader}, the leader, did not answer: {}. Repeat the command",
+            status.message()
+        ))),
+        Err(_) => Err(Status::unknown(format!(
+            "replica {leader}, the leader, did not answer within {} s. Repeat the command",
+            LEADER_RESPONSE_TIMEOUT.as_secs()
+        ))),
+    }
+}
+
+/// Makes a membership change. Returns false if it was made before.
+async fn change(
+    cluster: &Cluster,
+    change: Change,
+    actor: &str,
+    reason: &str,
+    identity: &Identity,
+) -> Result<bool, Status> {
+    let record = Record {
+        what: change.to_string(),
+        actor: Actor::parse(actor).map_err(from_invalid)?.to_string(),
+        reason: Reason::parse(reason).map_err(from_invalid)?.to_string(),
+        at_ms: wall_clock::now_ms(),
+        identity: identity.to_string(),
+    };
+    let started = Instant::now();
+    loop {
+        let changed = (cluster.raft).change_members(change.clone(), record.clone());
+        let error = match changed.await {
+            Ok(changed) => return Ok(changed),
+            Err(error) => error,
+        };
+        let is_transient = matches!(
+            error,
+            ProposeError::Members(
+                ChangeError::LosesQuorum { .. }
+                    | ChangeError::NoAnswer { .. }
+                    | ChangeError::InProgress
+            )
+        );
+        if !is_transient || started.elapsed() >= RETRY_TIMEOUT {
+            return Err(error.into());
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn members(cluster: &Cluster) -> Option<Members> {
+    let status = cluster.raft.status();
+    let roles = &status.borrow().members.roles;
+    Some(Members {
+        voters: roles.voters.clone(),
+        learners: roles.learners.clone(),
+    })
+}
+
+async fn add(
+    cluster: Arc<Cluster>,
+    request: AddReplicaRequest,
+    identity: Identity,
+) -> Result<AddReplicaResponse, Status> {
+    let (id, member) = identify_new_replica(&cluster, &request.address).await?;
+    let address = member.address.clone();
+    let add = Change::Add { id, member };
+    let changed = change(&cluster, add, &request.actor, &request.reason, &identity).await?;
+    Ok(AddReplicaResponse {
+        id,
+        address,
+        changed,
+        members: members(&cluster),
+    })
+}
+
+/// Asks the replica at `address` for its id, and checks that it can join.
+async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, Member), Status> {
+    let own = cluster.peers.own();
+    let ask = |at: String| async move {
+        let asked = identify_at(&own.dialer, &at, 0, own.id, own.contact.disk_id).await;
+        asked.map_err(|error| {
+            Status::failed_precondition(format!(
+                "no replica answers at {at}: {error}; start it there with an empty data directory, and with --join or the --peers of this cluster"
+            ))
+        })
+    };
+    let found = ask(address.to_owned()).await?;
+    let id = found.replica_id;
+    if found.cluster_id != 0 && found.cluster_id != own.cluster_id {
+        return Err(Status::failed_precondition(format!(
+            "replica {id} at {address} belongs to another cluster, {:016x}; start it with --join and an empty data directory",
+            found.cluster_id
+        )));
+    }
+    let cluster_version = cluster.raft.registry().cluster_version();
+    if found.cluster_version < cluster_version {
+        return Err(Status::failed_precondition(format!(
+            "replica {id} at {address} supports cluster versions up to {}, and the cluster has version {cluster_version}; \
+             start it with the release that the other replicas run: `trimtab cluster status` shows it",
+            found.cluster_version
+        )));
+    }
+    if !found.founders.is_empty() {
+        return Err(Status::failed_precondition(format!(
+            "replica {id} at {address} waits to create its own cluster with replicas {:?}. If it has just started, repeat the command. Otherwise start it with --join instead of --peers",
+            found.founders
+        )));
+    }
+    if found.address != address {
+        let there = ask(found.address.clone()).await;
+        if !there.is_ok_and(|answer| answer.disk_id == found.disk_id) {
+            return Err(Status::failed_precondition(format!(
+                "replica {id} at {address} advertises {}, where others cannot reach it; start it with --advertise and an address that all replicas and callers can reach",
+                found.address
+            )));
+        }
+    }
+    let (address, disk_id) = (found.address, found.disk_id);
+    Ok((id, Member { address, disk_id }))
+}
+
+async fn promote(
+    cluster: Arc<Cluster>,
+    request: PromoteReplicaRequest,
+    identity: Identity,
+) -> Result<PromoteReplicaResponse, Status> {
+    // A leader cannot remove its own vote, so the next leader does it.
+    if request.replacing == cluster.id && request.replacing != 0 {
+        return Err(give_up_leadership(&cluster).await);
+    }
+    let promoted = Change::Promote {
+        id: request.id,
+        replacing: (request.replacing != 0).then_some(request.replacing),
+    };
+    let changed = change(
+        &cluster,
+        promoted,
+        &request.actor,
+        &request.reason,
+        &identity,
+    )
+    .await?;
+    Ok(PromoteReplicaResponse {
+        id: request.id,
+        changed,
+        members: members(&cluster),
+    })
+}
+
+async fn remove(
+    cluster: Arc<Cluster>,
+    request: RemoveReplicaRequest,
+    identity: Identity,
+) -> Result<RemoveReplicaResponse, Status> {
+    let is_last = cluster.raft.status().borrow().members.roles.voters == [request.id];
+    if request.id == cluster.id && !is_last {
+        return Err(give_up_leadership(&cluster).await);
+    }
+    let removed = Change::Remove {
+        id: request.id,
+        force: request.force,
+    };
+    let changed = change(
+        &cluster,
+        removed,
+        &request.actor,
+        &request.reason,
+        &identity,
+    )
+    .await?;
+    Ok(RemoveReplicaResponse {
+        id: request.id,
+        changed,
+        members: members(&cluster),
+    })
+}
+
+/// Transfers leadership. The returned status makes the client retry with the next leader.
+async fn give_up_leadership(cluster: &Cluster) -> Status {
+    match cluster.raft.transfer_leadership(None).await {
+        Ok(leader) => {
+            Status::unavailable(format!("replica {leader} leads now; repeat the command"))
+        }
+        Err(error) => error.into(),
+    }
+}
+
+async fn transfer_leadership(
+    cluster: Arc<Cluster>,
+    request: TransferLeadershipRequest,
+) -> Result<TransferLeadershipResponse, Status> {
+    let to = (request.to != 0).then_some(request.to);
+    let leader_id = cluster.raft.transfer_leadership(to).await?;
+    Ok(TransferLeadershipResponse { leader_id })
+}

@@ -1,0 +1,90 @@
+//! Replaces a member that lost its data by the same replica with a new data directory.
+//!
+//! Each step follows from the members and from the answer of the replica. So a repeated request
+//! continues where an earlier one ended.
+
+use std::sync::Arc;
+
+use tonic::Status;
+use trimtab_proto::v1::{ReadmitReplicaRequest, ReadmitReplicaResponse};
+use trimtab_registry::text::Identity;
+
+use super::{change, identify_new_replica, members};
+use crate::cluster::Cluster;
+use crate::raft::conf_change::{Change, ChangeError};
+use crate::raft::error::ProposeError;
+use crate::raft::membership::{Member, Membership};
+
+/// Runs on the leader.
+pub(super) async fn readmit(
+    cluster: Arc<Cluster>,
+    request: ReadmitReplicaRequest,
+    identity: Identity,
+) -> Result<ReadmitReplicaResponse, Status> {
+    let id = request.id;
+    let known = cluster.raft.status().borrow().members.clone();
+    let old_disk = known.membership.get(id).map(|member| member.disk_id);
+    let mut steps = Vec::new();
+    if !runs_with(&cluster, id, old_disk).await {
+        // Nothing is removed before the replica is known to wait.
+        let member = find_waiting(&cluster, &known.membership, &request).await?;
+        let lost_disk = old_disk.filter(|disk_id| *disk_id != member.disk_id);
+        steps.extend(lost_disk.map(|disk_id| Change::RemoveDisk { id, disk_id }));
+        steps.push(Change::Add { id, member });
+    } else if !known.is_learner(id) {
+        return Err(Status::failed_precondition(format!(
+            "replica {id} runs with its data and has a vote, so it needs no readmission. To \
+             replace its data, first start it with an empty data directory"
+        )));
+    }
+    let mut changed = false;
+    for step in steps {
+        changed |= change(&cluster, step, &request.actor, &request.reason, &identity).await?;
+    }
+    Ok(ReadmitReplicaResponse {
+        changed,
+        members: members(&cluster),
+        id,
+    })
+}
+
+/// Whether a member answers, and has this disk id.
+async fn runs_with(cluster: &Cluster, id: u64, disk_id: Option<u64>) -> bool {
+    if id == cluster.id {
+        return true;
+    }
+    let answer = cluster.peers.identify(id).await;
+    answer.is_ok_and(|answer| Some(answer.disk_id) == disk_id)
+}
+
+/// The address and the new disk id of the replica, if it can be added.
+async fn find_waiting(
+    cluster: &Cluster,
+    known: &Membership,
+    request: &ReadmitReplicaRequest,
+) -> Result<Member, Status> {
+    let id = request.id;
+    let address = match (cluster.peers.address(id), known.former_address(id)) {
+        _ if !request.address.is_empty() => request.address.clone(),
+        (Some(address), _) => address,
+        // The configuration is newer than the log.
+        (None, Some(former)) => (cluster.peers.configured_address(id)).unwrap_or(former.to_owned()),
+        (None, None) => {
+            return Err(Status::not_found(format!(
+                "replica {id} is no member of this cluster, and no former one. To add it: trimtab \
+                 cluster add HOST:PORT"
+            )));
+        }
+    };
+    let (found, member) = identify_new_replica(cluster, &address).await?;
+    if found != id {
+        return Err(Status::failed_precondition(format!(
+            "replica {found} answers at {address}, not replica {id}. If DNS has an old record, \
+             repeat the command later. Otherwise name the right address with --address"
+        )));
+    }
+    if known.was_removed(member.disk_id) {
+        return Err(ProposeError::Members(ChangeError::DiskRemoved { id }).into());
+    }
+    Ok(member)
+}

@@ -1,0 +1,157 @@
+//! Checks whether this replica may answer a request, and says why if it may not.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tonic::Status;
+use trimtab_registry::name::{GroupName, ServiceName};
+
+use crate::auth::client_connection::ClientConnection;
+use crate::cluster::Cluster;
+use crate::cluster::size_quota::SnapshotSize;
+use crate::errors::from_rejection;
+
+impl Cluster {
+    /// How long the registry still counts as new. `None` if it does not, or was restored.
+    pub(crate) fn new_for(&self) -> Option<Duration> {
+        let left = self.new_until?.saturating_duration_since(Instant::now());
+        (!left.is_zero()).then_some(left)
+    }
+
+    /// The cluster whose snapshot this one was restored from. 0: none.
+    pub(crate) fn restored_from(&self) -> u64 {
+        let status = self.raft.status();
+        let members = &status.borrow().members;
+        members.membership.restored_from()
+    }
+
+    /// Checks that the request of an instance is meant for this registry. `wanted` is its cluster
+    /// id; 0 matches any.
+    ///
+    /// # Errors
+    /// UNAVAILABLE if it names another cluster.
+    pub(crate) fn require_registry(
+        &self,
+        client: &ClientConnection,
+        wanted: u64,
+    ) -> Result<(), Status> {
+        let own = self.raft.cluster_id();
+        if [0, own].contains(&wanted) {
+            return Ok(());
+        }
+        // Instances of a lost registry send its id until they use this one. A replica with other
+        // members was not created by mistake.
+        let is_lost = self.new_for().is_some() || wanted == self.restored_from();
+        if !is_lost && self.peers.ids().is_empty() {
+            self.other_clusters
+                .instance_sent(wanted, client.name_and_address());
+        }
+        Err(Status::unavailable(format!(
+            "replica {} belongs to cluster {own:016x}, and the request is for cluster {wanted:016x}: use another endpoint",
+            self.id
+        )))
+    }
+
+    /// Why the registry is too large for this group, if it is new.
+    pub(crate) fn size_refusal(&self, service: &ServiceName, group: &GroupName) -> Option<String> {
+        let status = self.raft.status();
+        let snapshot = {
+            let status = status.borrow();
+            SnapshotSize {
+                index: status.snapshot_index,
+                bytes: status.snapshot_bytes,
+            }
+        };
+        (self.quota).refusal(snapshot, || self.raft.registry(), service, group)
+    }
+
+    /// Whether data read from now on may be stale. Call it before the read.
+    pub(crate) fn possibly_stale(&self) -> bool {
+        self.raft.may_be_stale() || !self.raft.can_serve()
+    }
+
+    /// See [`crate::raft::health::Health::is_cut_off`].
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.raft.health().borrow().is_cut_off()
+    }
+
+    /// The readiness check of `/readyz` and of gRPC health. A restored replica is ready before it
+    /// answers callers, because instances must reach it to register again.
+    ///
+    /// # Errors
+    /// UNAVAILABLE with the reason why the replica is not ready.
+    pub(crate) fn require_ready(&self) -> Result<(), Status> {
+        if self.stop.is_cancelled() {
+            return Err(Status::unavailable("the replica is stopping"));
+        }
+        self.require_serving()
+    }
+
+    /// The error for a service that this replica does not have. Only a replica with a leader knows
+    /// that it does not exist.
+    pub(crate) fn unknown_service(&self, service: &ServiceName) -> Status {
+        if self.possibly_stale() {
+            return Status::unavailable(format!(
+                "replica {} does not know service {service}, but it has no leader and may be behind; use another replica",
+                self.id
+            ));
+        }
+        from_rejection(self.raft.registry().missing_route(service).into())
+    }
+
+    /// After a restore: the time left for instances that are not in the snapshot to register.
+    /// `None` afterwards.
+    pub(crate) fn registers_within(&self) -> Option<Duration> {
+        let left = self.settles_at?.saturating_duration_since(Instant::now());
+        (!left.is_zero()).then_some(left)
+    }
+
+    /// # Errors
+    /// UNAVAILABLE after a restore, until instances that are not in the snapshot had time to
+    /// register. Meanwhile callers keep their last views.
+    pub(crate) fn require_settled(&self) -> Result<(), Status> {
+        let Some(left) = self.registers_within() else {
+            return Ok(());
+        };
+        Err(Status::unavailable(format!(
+            "replica {} was restored from a snapshot. It answers callers in {} s, when instances have registered again",
+            self.id,
+            left.as_secs() + 1
+        )))
+    }
+
+    /// # Errors
+    /// UNAVAILABLE if clients must use another replica. See [`crate::raft::serving`].
+    pub(crate) fn require_serving(&self) -> Result<(), Status> {
+        let health = self.raft.health().borrow().clone();
+        if health.is_ready() {
+            return Ok(());
+        } else if let Some(reason) = health.failure {
+            return Err(Status::unavailable(reason));
+        } else if !health.has_caught_up {
+            return Err(self.not_caught_up());
+        }
+        Err(Status::unavailable(format!(
+            "replica {} does not get or cannot store the newest changes; use another replica. \
+             `trimtab cluster status` shows why",
+            self.id
+        )))
+    }
+
+    /// # Errors
+    /// UNAVAILABLE until this replica has caught up after its start. Its data may be old.
+    pub(crate) fn require_caught_up(&self) -> Result<(), Status> {
+        if self.raft.status().borrow().caught_up {
+            return Ok(());
+        }
+        Err(self.not_caught_up())
+    }
+
+    fn not_caught_up(&self) -> Status {
+        Status::unavailable(format!(
+            "replica {} has started and has not caught up yet; use another replica, or try again \
+             in a moment",
+            self.id
+        ))
+    }
+}

@@ -1,0 +1,84 @@
+//! Detects that this replica was removed from the cluster, and stops it when its vote is no longer
+//! needed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use trimtab_proto::internal::v1::IdentifyResponse;
+
+use crate::cluster::Cluster;
+use crate::raft::handle::Handle;
+use crate::raft::health::Health;
+use crate::raft::removal::{RemovalConfirmations, RemovalNotice};
+use crate::raft::status::ConsensusStatus;
+use crate::raft::transport::{Peers, identify_at};
+
+/// Intervals between two rounds of requests: without a leader, and after the replica learned of its
+/// removal. The other members learn of it with the next heartbeat.
+const ASK_INTERVAL: Duration = Duration::from_secs(2);
+const REMOVED_ASK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Asks the other members while there is no leader, or when the log says that this replica was
+/// removed. Stops the replica when enough members know of the removal.
+///
+/// A removed replica gets no more Raft messages, so it must ask.
+pub(crate) async fn find_out(cluster: Arc<Cluster>) {
+    let handle = &cluster.raft;
+    let mut status = handle.status();
+    let started = Instant::now();
+    let mut removal = RemovalConfirmations::default();
+    while has_reason_to_ask(&mut status, handle).await {
+        for answer in ask_all(&cluster.peers, &removal).await {
+            if answer.removed && answer.cluster_id == handle.cluster_id() {
+                removal.add(notice(answer), started.elapsed());
+            }
+        }
+        if removal.may_stop(started.elapsed()) {
+            handle.removed();
+        }
+        let interval = if status.borrow().removed {
+            REMOVED_ASK_INTERVAL
+        } else {
+            ASK_INTERVAL
+        };
+        sleep(interval).await;
+    }
+}
+
+/// Waits until there is a reason to ask. False when the replica stops.
+async fn has_reason_to_ask(status: &mut watch::Receiver<ConsensusStatus>, handle: &Handle) -> bool {
+    let removed = async { status.wait_for(|status| status.removed).await.is_ok() };
+    tokio::select! {
+        is_so = removed => is_so,
+        () = handle.wait_for_health(Health::is_cut_off) => true,
+    }
+}
+
+/// Asks all known members, and the voters named by the newest answer.
+async fn ask_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<IdentifyResponse> {
+    let own = peers.own();
+    let ids = peers.ids();
+    let others = removal.voters().iter();
+    let others = others.filter(|(id, _)| **id != own.id && !ids.contains(id));
+    let others = others
+        .map(|(id, address)| identify_at(&own.dialer, address, *id, own.id, own.contact.disk_id));
+    let (known, others) = tokio::join!(
+        join_all(ids.iter().map(|id| peers.identify(*id))),
+        join_all(others)
+    );
+    known.into_iter().chain(others).flatten().collect()
+}
+
+fn notice(answer: IdentifyResponse) -> RemovalNotice {
+    let voters = answer.voters.into_iter();
+    RemovalNotice {
+        from: answer.replica_id,
+        applied: answer.applied_index,
+        voters: voters
+            .map(|voter| (voter.replica_id, voter.address))
+            .collect(),
+    }
+}

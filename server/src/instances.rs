@@ -1,0 +1,71 @@
+//! How instances stay in the registry: leases, the streams of sources, and the ends of drains.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use self::eureka_bridge::BridgeStatus;
+use self::lease::forward::{self, Forwarder};
+use self::lease::keepalive::KeepaliveStreams;
+use self::lease::lessor_task::LessorTask;
+use self::lease::{LeaseSettings, retirement};
+use self::sources::SourceStreams;
+use crate::callers::Callers;
+use crate::cluster::Cluster;
+use crate::tasks::Supervisor;
+
+mod drain_expiry;
+pub mod eureka_bridge;
+pub mod lease;
+pub mod sources;
+
+/// The handle of this part.
+#[derive(Debug)]
+pub(crate) struct Instances {
+    pub(crate) keepalives: Arc<KeepaliveStreams>,
+    /// Expires leases while this replica leads.
+    pub(crate) lessor: Arc<LessorTask>,
+    pub(crate) sources: SourceStreams,
+    pub(crate) eureka_bridge: Mutex<BridgeStatus>,
+}
+
+impl Instances {
+    /// The handle exists before Raft starts, because applied log entries update the leases. Pass
+    /// the forwarder to [`Instances::start`].
+    pub(crate) fn new(replica_id: u64, settings: LeaseSettings) -> (Arc<Instances>, Forwarder) {
+        let lessor = Arc::new(LessorTask::new(settings));
+        let (sender, forwarder) = forward::forwarder();
+        let instances = Instances {
+            keepalives: KeepaliveStreams::new(replica_id, Arc::clone(&lessor), sender),
+            lessor,
+            sources: SourceStreams::default(),
+            eureka_bridge: Mutex::default(),
+        };
+        (Arc::new(instances), forwarder)
+    }
+
+    pub(crate) fn start(
+        &self,
+        tasks: &Supervisor,
+        cluster: &Arc<Cluster>,
+        callers: &Callers,
+        forwarder: Forwarder,
+    ) {
+        // Without these two, the replica would keep dead instances, or let live ones expire.
+        let lessor = || Arc::clone(&self.lessor);
+        tasks.essential("lessor", lessor().run(cluster.raft.clone()));
+        tasks.essential(
+            "keepalive-forwarder",
+            forwarder.run(lessor(), cluster.raft.clone(), cluster.peers.clone()),
+        );
+
+        let state = (
+            Arc::clone(&self.keepalives),
+            Arc::clone(&callers.ack_collector),
+        );
+        tasks.restarting("teardowns", &state, |(keepalives, acks)| {
+            retirement::end_drains(keepalives, acks)
+        });
+        tasks.restarting("drain-expiry", cluster, drain_expiry::run);
+    }
+}

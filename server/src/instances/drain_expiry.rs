@@ -1,0 +1,171 @@
+//! Ends operators' drains when their time is over. Each replica counts this time, and the leader
+//! ends the drains.
+//!
+//! The wall clock counts only for drains that are older than the process. So a clock that jumps
+//! neither ends a drain nor extends it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{debug, info};
+use trimtab_registry::command::Command;
+use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::state::Registry;
+
+use crate::cluster::Cluster;
+use crate::tasks::ticks;
+use crate::wall_clock;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until it is cancelled.
+pub(crate) async fn run(cluster: Arc<Cluster>) {
+    let mut status = cluster.raft.status();
+    if status.wait_for(|status| status.caught_up).await.is_err() {
+        return;
+    }
+    let started = Instant::now();
+    let mut ticks = ticks(CHECK_INTERVAL);
+    let mut ends = DrainEnds::at_start(&cluster.raft.registry(), wall_clock::now_ms());
+    loop {
+        ticks.tick().await;
+        let (now, now_ms) = (started.elapsed(), wall_clock::now_ms());
+        let checked = cluster.raft.read(move |registry| {
+            // Each command has the revision of this check. So it cannot end a drain that is renewed
+            // afterwards.
+            let undrain = |(service, instance)| registry.undrain(service, instance, now_ms);
+            let due = ends.update(registry, now).into_iter().map(undrain);
+            (ends, due.collect::<Vec<_>>())
+        });
+        let Ok((updated, due)) = checked.await else {
+            return;
+        };
+        ends = updated;
+        if !cluster.raft.status().borrow().is_leader() {
+            continue;
+        }
+        for undrain in due {
+            let (service, instance) = (undrain.service.clone(), undrain.instance.clone());
+            let proposed = cluster.raft.propose(Command::AdjustInstance(undrain));
+            match proposed.await {
+                Ok(_) => info!(%service, %instance, "drain ended: its time is over"),
+                Err(error) => debug!(%service, %instance, %error, "drain not ended yet"),
+            }
+        }
+    }
+}
+
+/// When drains end, as time since the first check.
+#[derive(Debug, Default)]
+struct DrainEnds(HashMap<DrainKey, Duration>);
+
+/// A drain with an end: the instance, and the two times that the registry has.
+type DrainKey = (ServiceName, InstanceId, u64, u64);
+
+impl DrainEnds {
+    /// The drains that are older than this process.
+    fn at_start(registry: &Registry, now_ms: u64) -> Self {
+        let rest = |(service, instance, at_ms, until_ms): DrainKey| {
+            let rest = until_ms.saturating_sub(now_ms.max(at_ms));
+            let key = (service, instance, at_ms, until_ms);
+            (key, Duration::from_millis(rest))
+        };
+        Self(drains(registry).map(rest).collect())
+    }
+
+    /// Adds new drains, and removes those that have ended. Returns the instances whose drain is
+    /// over.
+    fn update(&mut self, registry: &Registry, now: Duration) -> Vec<(ServiceName, InstanceId)> {
+        let known = std::mem::take(&mut self.0);
+        let mut due = Vec::new();
+        for key in drains(registry) {
+            let (service, instance, at_ms, until_ms) = &key;
+            let length = Duration::from_millis(until_ms.saturating_sub(*at_ms));
+            let end = known.get(&key).copied();
+            let end = end.unwrap_or_else(|| now.saturating_add(length));
+            if end <= now {
+                due.push((service.clone(), instance.clone()));
+            }
+            self.0.insert(key, end);
+        }
+        due
+    }
+}
+
+fn drains(registry: &Registry) -> impl Iterator<Item = DrainKey> {
+    registry.services().flat_map(|service| {
+        service.drains().filter_map(|(instance, drain)| {
+            let until_ms = drain.until_ms?;
+            let (service, instance) = (service.name().clone(), instance.clone());
+            Some((service, instance, drain.at_ms, until_ms))
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_registry::command::{AdjustInstance, Adjustment};
+    use trimtab_registry::revision::Position;
+
+    use super::*;
+    use crate::raft::testing::register;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    fn apply(registry: &mut Registry, command: &Command) {
+        let index = registry.applied().index + 1;
+        let applied = registry.apply(Position { index, term: 1 }, command);
+        assert!(applied.outcome.is_ok(), "{:?}", applied.outcome);
+    }
+
+    /// The last ready instance cannot be drained.
+    fn with_two_instances() -> Registry {
+        let mut registry = Registry::new();
+        for instance in ["i1", "i2"] {
+            apply(&mut registry, &register("catalog", instance));
+        }
+        registry
+    }
+
+    fn drain(registry: &mut Registry, at_ms: u64) {
+        let service = ServiceName::parse("catalog").expect("is valid");
+        let instance = InstanceId::parse("i1").expect("is valid");
+        let drain = AdjustInstance {
+            adjustment: Adjustment::Drain(Some(HOUR_MS)),
+            ..registry.undrain(service, instance, at_ms)
+        };
+        apply(registry, &Command::AdjustInstance(drain));
+    }
+
+    #[test]
+    fn drain_lasts_for_its_time_whatever_the_clocks_show() {
+        let mut registry = with_two_instances();
+        let mut ends = DrainEnds::at_start(&registry, 9 * HOUR_MS);
+        for at_ms in [4, 14].map(|hours| hours * HOUR_MS) {
+            let begun = Duration::from_millis(at_ms);
+            drain(&mut registry, at_ms);
+            assert_eq!(ends.update(&registry, begun), []);
+            let length = Duration::from_millis(HOUR_MS);
+            let late = begun + length - Duration::from_millis(1);
+            assert_eq!(ends.update(&registry, late), []);
+            assert_eq!(ends.update(&registry, begun + length).len(), 1);
+        }
+    }
+
+    #[test]
+    fn drain_that_is_older_than_the_process_lasts_for_its_rest() {
+        let mut registry = with_two_instances();
+        drain(&mut registry, 5 * HOUR_MS);
+        for (now_ms, rest_ms) in [
+            (5 * HOUR_MS + 1, HOUR_MS - 1),
+            (9 * HOUR_MS, 0),
+            (0, HOUR_MS),
+        ] {
+            let ends = DrainEnds::at_start(&registry, now_ms);
+            let rest = Duration::from_millis(rest_ms);
+            assert!(ends.0.values().eq([&rest]), "{now_ms}: {ends:?}");
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! Counts the leases of a service by zone and replica, and those that are due.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use trimtab_registry::instance::LeaseKey;
+use trimtab_registry::name::{ServiceName, Zone};
+
+use super::LeaseSettings;
+use super::clock::LeaseTime;
+use crate::instances::lease::mass_expiry_guard::{MassExpiry, Scope, Tally};
+
+/// How a lease is counted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Counted {
+    /// The failure domain in which it counts. `None` if its removal is expected, or already
+    /// proposed.
+    pub(crate) domain: Option<FailureDomain>,
+    /// Whether its keepalives stopped.
+    pub(crate) silent: bool,
+}
+
+/// Failure domain: leases of one service with the same zone, whose keepalives came through the same
+/// replica.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FailureDomain {
+    pub(crate) zone: Zone,
+    pub(crate) source: KeepaliveSource,
+}
+
+/// The replica through which the last keepalive came.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct KeepaliveSource(u64);
+
+impl KeepaliveSource {
+    /// Registered in this leader term, without a keepalive yet. No replica has the id 0.
+    pub(crate) const NONE_YET: Self = Self(0);
+    /// No keepalive in this leader term.
+    pub(crate) const NONE_IN_TERM: Self = Self(u64::MAX);
+
+    pub(crate) fn through(replica: u64) -> Self {
+        Self(replica)
+    }
+
+    pub(crate) fn replica(self) -> Option<u64> {
+        let is_one = self != Self::NONE_YET && self != Self::NONE_IN_TERM;
+        is_one.then_some(self.0)
+    }
+}
+
+impl FailureDomain {
+    fn scopes(&self) -> impl Iterator<Item = Scope> {
+        let by_replica = match self.source {
+            KeepaliveSource::NONE_IN_TERM => Some(Scope::NoKeepaliveInTerm),
+            source => source.replica().map(Scope::Replica),
+        };
+        let named = !self.zone.as_str().is_empty();
+        let zone = named.then(|| Scope::Zone(self.zone.clone()));
+        [Some(Scope::Service), zone, by_replica]
+            .into_iter()
+            .flatten()
+    }
+}
+
+/// Mass-expiry protection of one scope: active, or timed out.
+#[derive(Clone, Copy, Debug)]
+struct Protection {
+    since: LeaseTime,
+    /// Time since which the number of silent leases is below the limits again.
+    recovered_at: Option<LeaseTime>,
+}
+
+/// Counts the leases of one service.
+///
+/// Instances that are lost together are all silent before the first one is due for removal: SUSPECT
+/// comes at two thirds of the TTL, and their last keepalives are at most one third apart. So
+/// mass-expiry protection looks at the silent leases, not at those that are due.
+#[derive(Debug, Default)]
+pub(crate) struct ExpiryStats {
+    leases: u32,
+    tallies: BTreeMap<Scope, Tally>,
+    /// Leases that are due for removal, each with the time at which it became due.
+    due: BTreeMap<Option<FailureDomain>, BTreeSet<(LeaseTime, LeaseKey)>>,
+    protections: BTreeMap<Scope, Protection>,
+    /// The longest TTL of the leases that are due. A living instance needs this time to send a
+    /// keepalive after the network is back.
+    longest_ttl: Duration,
+}
+
+impl ExpiryStats {
+    pub(crate) fn add(&mut self, counted: &Counted) {
+        self.leases += 1;
+        self.count(counted);
+    }
+
+    pub(crate) fn remove(&mut self, counted: &Counted) {
+        self.leases -= 1;
+        self.discount(counted);
+    }
+
+    /// Changes how a lease is counted. The lease must not be due.
+    pub(crate) fn replace(&mut self, before: &Counted, after: &Counted) {
+        self.discount(before);
+        self.count(after);
+    }
+
+    fn count(&mut self, counted: &Counted) {
+        for scope in counted.domain.iter().flat_map(FailureDomain::scopes) {
+            let tally = self.tallies.entry(scope).or_default();
+            tally.leases += 1;
+            tally.silent += u32::from(counted.silent);
+        }
+    }
+
+    fn discount(&mut self, counted: &Counted) {
+        for scope in counted.domain.iter().flat_map(FailureDomain::scopes) {
+            let Some(tally) = self.tallies.get_mut(&scope) else {
+                continue;
+            };
+            tally.leases -= 1;
+            tally.silent -= u32::from(counted.silent);
+            if tally.leases == 0 {
+                self.tallies.remove(&scope);
+            }
+        }
+    }
+
+    fn tally(&self, scope: &Scope) -> Tally {
+        self.tallies.get(scope).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.leases == 0
+    }
+
+    pub(crate) fn add_due(
+        &mut self,
+        domain: Option<FailureDomain>,
+        since: LeaseTime,
+        ttl: Duration,
+        key: LeaseKey,
+    ) {
+        self.longest_ttl = self.longest_ttl.max(ttl);
+        self.due.entry(domain).or_default().insert((since, key));
+    }
+
+    pub(crate) fn remove_due(
+        &mut self,
+        domain: &Option<FailureDomain>,
+        since: LeaseTime,
+        key: &LeaseKey,
+    ) {
+        if let Some(due) = self.due.get_mut(domain) {
+            due.remove(&(since, key.clone()));
+            if due.is_empty() {
+                self.due.remove(domain);
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn tallies(&self) -> &BTreeMap<Scope, Tally> {
+        &self.tallies
+    }
+
+    #[cfg(test)]
+    pub(crate) fn due_count(&self) -> usize {
+        self.due.values().map(BTreeSet::len).sum()
+    }
+
+    /// Whether no lease is due and no protection is active.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.due.is_empty() && self.protections.is_empty()
+    }
+
+    /// Removes all protections. Returns the leases that were due.
+    pub(crate) fn reset(&mut self) -> Vec<LeaseKey> {
+        self.protections.clear();
+        self.longest_ttl = Duration::ZERO;
+        let due = std::mem::take(&mut self.due).into_values().flatten();
+        due.map(|(_, key)| key).collect()
+    }
+
+    /// Takes at most `count` leases to remove now: leases without active protection, and leases
+    /// that were delayed for the maximum time.
+    pub(crate) fn take_due(
+        &mut self,
+        now: LeaseTime,
+        settings: &LeaseSettings,
+        count: usize,
+    ) -> Vec<LeaseKey> {
+        self.update_protections(now, settings);
+        let mut taken = Vec::new();
+        let mut due = std::mem::take(&mut self.due);
+        for (domain, leases) in &mut due {
+            let is_held = domain.iter().flat_map(FailureDomain::scopes).any(|scope| {
+                let protection = self.protections.get(&scope);
+                protection.is_some_and(|protection| {
+                    protection.since.after(settings.mass_expiry_hold) > now
+                })
+            });
+            while taken.len() < count
+                && let Some((since, _)) = leases.first()
+                && *since < now
+                && (!is_held || since.after(settings.mass_expiry_hold) <= now)
+            {
+                taken.extend(leases.pop_first().map(|(_, key)| key));
+            }
+        }
+        due.retain(|_, leases| !leases.is_empty());
+        self.due = due;
+        if self.due.is_empty() {
+            self.longest_ttl = Duration::ZERO;
+        }
+        taken
+    }
+
+    /// Starts and ends protections.
+    fn update_protections(&mut self, now: LeaseTime, settings: &LeaseSettings) {
+        if settings.mass_expiry_hold.is_zero() {
+            return;
+        }
+        let waiting: BTreeSet<Scope> = (self.due.keys().flatten())
+            .flat_map(FailureDomain::scopes)
+            .collect();
+        let alarmed = self.protections.keys().cloned();
+        let scopes: BTreeSet<Scope> = alarmed.chain(waiting.iter().cloned()).collect();
+        let service = self.tally(&Scope::Service);
+        for scope in scopes {
+            let tally = self.tally(&scope);
+            let is_mass_loss = tally.is_mass_loss(&scope, service, settings);
+            let waits = waiting.contains(&scope);
+            let Some(protection) = self.protections.get_mut(&scope) else {
+                if is_mass_loss && waits {
+                    let since = now;
+                    self.protections.insert(
+                        scope,
+                        Protection {
+                            since,
+                            recovered_at: None,
+                        },
+                    );
+                }
+                continue;
+            };
+            let has_timed_out = protection.since.after(settings.mass_expiry_hold) <= now;
+            if is_mass_loss {
+                protection.recovered_at = None;
+                // A protection that timed out stays, so that the same loss does not start another
+                // one.
+                if !waits && !has_timed_out {
+                    self.protections.remove(&scope);
+                }
+                continue;
+            }
+            let recovered_at = *protection.recovered_at.get_or_insert(now);
+            if has_timed_out || !waits || recovered_at.after(self.longest_ttl) <= now {
+                self.protections.remove(&scope);
+            }
+        }
+    }
+
+    /// Active protections. Each delayed lease counts in one of them.
+    pub(crate) fn mass_expiries(
+        &self,
+        service: &ServiceName,
+        now: LeaseTime,
+        settings: &LeaseSettings,
+    ) -> Vec<MassExpiry> {
+        let mut by_scope: BTreeMap<Scope, Vec<(&FailureDomain, usize)>> = BTreeMap::new();
+        for (domain, due) in &self.due {
+            let Some(domain) = domain else { continue };
+            for scope in domain.scopes() {
+                by_scope.entry(scope).or_default().push((domain, due.len()));
+            }
+        }
+        let mut reported: BTreeSet<&FailureDomain> = BTreeSet::new();
+        let mut mass_expiries = Vec::new();
+        for (scope, protection) in &self.protections {
+            let end = protection.since.after(settings.mass_expiry_hold);
+            let recovered_at = protection
+                .recovered_at
+                .map(|recovered_at| recovered_at.after(self.longest_ttl));
+            let ends_in = recovered_at
+                .map_or(end, |recovered_at| recovered_at.min(end))
+                .since(now);
+            let delayed = by_scope.remove(scope).unwrap_or_default();
+            let is_new = delayed.iter().any(|(domain, _)| !reported.contains(domain));
+            if ends_in.is_zero() || !is_new {
+                continue;
+            }
+            reported.extend(delayed.iter().map(|(domain, _)| domain));
+            let tally = self.tally(scope);
+            mass_expiries.push(MassExpiry {
+                service: service.clone(),
+                scope: scope.clone(),
+                delayed: delayed.iter().map(|(_, count)| count).sum(),
+                silent: tally.silent,
+                leases: tally.leases,
+                common: common(scope, delayed.iter().map(|(domain, _)| *domain)),
+                age: now.since(protection.since),
+                ends_in,
+                is_ending: protection.recovered_at.is_some(),
+            });
+        }
+        mass_expiries
+    }
+}
+
+/// The scopes that all failure domains share, except `known`.
+fn common<'a>(known: &Scope, mut domains: impl Iterator<Item = &'a FailureDomain>) -> Vec<Scope> {
+    let mut shared: Vec<Scope> = domains
+        .next()
+        .into_iter()
+        .flat_map(FailureDomain::scopes)
+        .collect();
+    shared.retain(|scope| scope != known && *scope != Scope::Service);
+    for domain in domains {
+        shared.retain(|scope| domain.scopes().any(|of| of == *scope));
+    }
+    shared
+}

@@ -1,0 +1,190 @@
+//! Forwards keepalives from a follower to the leader, many in one message.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+use trimtab_proto::internal::v1::ForwardKeepalivesRequest;
+use trimtab_registry::instance::LeaseKey;
+
+use crate::convert;
+use crate::instances::lease::lessor_task::LessorTask;
+use crate::raft::handle::Handle;
+use crate::raft::serving::Serving;
+use crate::raft::status::ConsensusStatus;
+use crate::raft::transport::Peers;
+
+/// Time in which a follower collects keepalives for one message to the leader.
+const GATHER: Duration = Duration::from_millis(20);
+/// Capacity of the queue of messages to forward. While it is full, keepalive streams and their
+/// instances wait.
+const QUEUE_MAX: usize = 4_096;
+/// Maximum number of leases in one message to the leader.
+const BATCH_MAX: usize = 10_000;
+/// Timeout for the delivery of a batch to a leader; longer than an election. After it, the
+/// instances have to use another replica.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause before a batch is sent to the same leader again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// A message from a keepalive stream to the leader.
+#[derive(Debug)]
+pub enum Forwarded {
+    /// Keepalives of these leases. The answer has the leases that are lost.
+    Renewed(Vec<LeaseKey>, oneshot::Sender<Vec<LeaseKey>>),
+    /// The keepalive stream of these leases broke.
+    Broken(Vec<LeaseKey>),
+}
+
+/// Sends to the [`Forwarder`].
+pub type ForwardSender = mpsc::Sender<Forwarded>;
+
+/// Forwards keepalives to the leader.
+#[derive(Debug)]
+pub struct Forwarder(mpsc::Receiver<Forwarded>);
+
+pub fn forwarder() -> (ForwardSender, Forwarder) {
+    let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+    (sender, Forwarder(receiver))
+}
+
+/// Keepalives of many streams, for one message.
+#[derive(Debug, Default)]
+struct Batch {
+    renewed: Vec<LeaseKey>,
+    broken: Vec<LeaseKey>,
+    waiting: Vec<(Vec<LeaseKey>, oneshot::Sender<Vec<LeaseKey>>)>,
+}
+
+impl Batch {
+    fn add(&mut self, relayed: Forwarded) {
+        match relayed {
+            // The stream has ended.
+            Forwarded::Renewed(_, answer) if answer.is_closed() => {}
+            Forwarded::Renewed(leases, answer) => {
+                self.renewed.extend(leases.iter().cloned());
+                self.waiting.push((leases, answer));
+            }
+            Forwarded::Broken(leases) => self.broken.extend(leases),
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.renewed.len() + self.broken.len() >= BATCH_MAX
+    }
+
+    fn answer(self, lost: &[LeaseKey]) {
+        let lost: HashSet<&LeaseKey> = lost.iter().collect();
+        for (leases, answer) in self.waiting {
+            let its_own = leases
+                .into_iter()
+                .filter(|lease| lost.contains(lease))
+                .collect();
+            // The stream may have ended.
+            let _ = answer.send(its_own);
+        }
+    }
+}
+
+impl Forwarder {
+    /// Runs until all keepalive streams have ended.
+    pub async fn run(mut self, lessor: Arc<LessorTask>, handle: Handle, peers: Peers) {
+        while let Some(first) = self.0.recv().await {
+            let mut batch = Batch::default();
+            batch.add(first);
+            let gathered = tokio::time::sleep(GATHER);
+            tokio::pin!(gathered);
+            while !batch.is_full() {
+                tokio::select! {
+                    () = &mut gathered => break,
+                    relayed = self.0.recv() => match relayed {
+                        Some(relayed) => batch.add(relayed),
+                        None => break,
+                    },
+                }
+            }
+            // Dropping an undelivered batch reports the failure to its streams.
+            if let Some(lost) = deliver(&batch, &lessor, &handle, &peers).await {
+                batch.answer(&lost);
+            }
+        }
+    }
+}
+
+/// Sends one batch to the leader. If the leader changes meanwhile, the batch goes to the new
+/// leader, as the old leader may hang. Returns the leases that are lost, or `None` if no leader
+/// accepted the batch in time.
+async fn deliver(
+    batch: &Batch,
+    lessor: &LessorTask,
+    handle: &Handle,
+    peers: &Peers,
+) -> Option<Vec<LeaseKey>> {
+    let request = ForwardKeepalivesRequest {
+        cluster_id: handle.cluster_id(),
+        from_replica: handle.id(),
+        renewed: batch.renewed.iter().map(convert::lease_ref).collect(),
+        broken: batch.broken.iter().map(convert::lease_ref).collect(),
+    };
+    let mut status = handle.status();
+    let delivered = async {
+        loop {
+            let known = leadership(&status.borrow_and_update());
+            // An instance may reach only this replica, so its keepalives pass in either case.
+            let leader = match handle.health().borrow().serving {
+                Serving::Yes => known.0.filter(|leader| *leader != handle.id()),
+                Serving::No { leader } => Some(leader),
+            };
+            tokio::select! {
+                lost = ask(leader, &request, batch, lessor, handle, peers) => {
+                    if let Some(lost) = lost {
+                        return lost;
+                    }
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                () = changed_from(known, &mut status) => {}
+            }
+        }
+    };
+    timeout(TIMEOUT, delivered).await.ok()
+}
+
+/// The leader, and whether this replica leads and has applied all leases.
+fn leadership(status: &ConsensusStatus) -> (Option<u64>, bool) {
+    (status.leader(), status.leads_up_to_date)
+}
+
+async fn changed_from(known: (Option<u64>, bool), status: &mut watch::Receiver<ConsensusStatus>) {
+    let changed = status.wait_for(|status| leadership(status) != known);
+    if changed.await.is_err() {
+        // Consensus has ended: nothing changes any more.
+        std::future::pending().await
+    }
+}
+
+/// Renews the leases here if this replica leads, else at `leader`. `None` if the batch was not
+/// accepted.
+async fn ask(
+    leader: Option<u64>,
+    request: &ForwardKeepalivesRequest,
+    batch: &Batch,
+    lessor: &LessorTask,
+    handle: &Handle,
+    peers: &Peers,
+) -> Option<Vec<LeaseKey>> {
+    if let Some(lost) = lessor.renew(handle, handle.id(), &batch.renewed).await {
+        lessor.lock().on_stream_closed(handle.id(), &batch.broken);
+        return Some(lost);
+    }
+    let answer = peers
+        .forward_keepalives(leader?, request.clone())
+        .await
+        .ok()?;
+    let lost = answer.lost.iter();
+    Some(
+        lost.filter_map(|lease| convert::lease_key(lease).ok())
+            .collect(),
+    )
+}

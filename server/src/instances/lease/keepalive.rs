@@ -1,0 +1,406 @@
+//! The keepalive streams of this replica: their leases, and the instances that have to retire.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+use tracing::warn;
+use trimtab_registry::event::Event;
+use trimtab_registry::instance::LeaseKey;
+use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::state::Registry;
+
+use crate::instances::lease::forward::{ForwardSender, Forwarded};
+use crate::instances::lease::lessor_task::LessorTask;
+use crate::raft::handle::Handle;
+use crate::wall_clock;
+
+use self::draining::{Draining, GroupKey};
+use self::expired_instances::{ExpiredInstances, Registered};
+use self::takeovers::Takeovers;
+
+mod draining;
+pub mod expired_instances;
+mod takeovers;
+
+/// Id of an open keepalive stream of this replica.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub struct StreamId(u64);
+
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("this replica cannot reach a leader; send keepalives to another one")]
+pub struct NoLeader;
+
+#[derive(Debug)]
+pub struct KeepaliveStreams {
+    id: u64,
+    lessor: Arc<LessorTask>,
+    streams: Mutex<Streams>,
+    forwarder: ForwardSender,
+    notices: watch::Sender<u64>,
+    /// Revision of the newest route that an operator made.
+    routed: watch::Sender<u64>,
+}
+
+/// The stream of each lease, and the instances that have to retire.
+#[derive(Debug, Default)]
+struct Streams {
+    next: u64,
+    open: usize,
+    holders: HashMap<LeaseKey, StreamId>,
+    retiring: HashSet<LeaseKey>,
+    draining: Draining,
+    /// The instances that an operator has drained.
+    drained: HashSet<LeaseKey>,
+    takeovers: Takeovers,
+    expired: ExpiredInstances,
+    /// Number of times that a lease moved to another stream.
+    moves: u64,
+}
+
+impl Streams {
+    /// Retires the instances of a group: now, or when no call to them is in flight. Returns true if
+    /// they retire now.
+    fn retire(&mut self, registry: &Registry, service: &ServiceName, group: &GroupName) -> bool {
+        let Some(service) = registry.service(service) else {
+            return false;
+        };
+        let instances = service
+            .leased_instances()
+            .filter(|instance| instance.group() == group);
+        let leases = instances.map(|instance| instance.lease_key(service.name()));
+        let leases: HashSet<LeaseKey> = leases.collect();
+        let key = (service.name().clone(), group.clone());
+        let at_most = service
+            .group(group)
+            .map_or(0, |group| group.end_streams_after_ms);
+        if at_most > 0 {
+            let at_most = Duration::from_millis(at_most);
+            self.draining.begin(Instant::now(), key, at_most, leases);
+            return false;
+        }
+        self.draining.end(&key);
+        self.retiring.extend(leases);
+        true
+    }
+
+    /// Records whether an operator has drained the instance of a lease. Returns true if that
+    /// changed.
+    fn update_drained(&mut self, registry: &Registry, key: &LeaseKey) -> bool {
+        let service = registry.service(&key.service);
+        let instance = service.and_then(|service| service.instance(&key.instance));
+        if instance.is_some_and(|instance| instance.force_drained) {
+            self.drained.insert(key.clone())
+        } else {
+            self.drained.remove(key)
+        }
+    }
+
+    fn hold<'a>(&mut self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) {
+        for lease in leases {
+            match self.holders.get_mut(lease) {
+                None => {
+                    self.holders.insert(lease.clone(), stream);
+                }
+                Some(holder) if *holder != stream => {
+                    *holder = stream;
+                    self.moves += 1;
+                }
+                Some(_) => {}
+            }
+        }
+    }
+}
+
+impl KeepaliveStreams {
+    /// Creates the set for replica `id`. Keepalives go to `lessor` if this replica leads, else to
+    /// `forwarder`.
+    pub fn new(
+        id: u64,
+        lessor: Arc<LessorTask>,
+        forwarder: ForwardSender,
+    ) -> Arc<KeepaliveStreams> {
+        Arc::new(KeepaliveStreams {
+            id,
+            lessor,
+            streams: Mutex::new(Streams::default()),
+            forwarder,
+            notices: watch::Sender::new(0),
+            routed: watch::Sender::new(0),
+        })
+    }
+
+    /// Changes when [`KeepaliveStreams::retiring`] or [`KeepaliveStreams::reused`] may have new
+    /// leases, and when [`KeepaliveStreams::drained`] changes.
+    pub fn notices(&self) -> watch::Receiver<u64> {
+        self.notices.subscribe()
+    }
+
+    /// As [`LessorTask::reused`].
+    pub fn with_reused_address<'a>(
+        &self,
+        leases: impl Iterator<Item = &'a LeaseKey>,
+    ) -> Vec<LeaseKey> {
+        self.lessor.with_reused_address(leases)
+    }
+
+    /// Wakes the keepalive streams if the address of an instance was reused: a new leader has
+    /// received no keepalives yet.
+    pub fn role_changed(&self) {
+        if !self.lessor.lock().with_reused_address().is_empty() {
+            self.wake_streams();
+        }
+    }
+
+    /// Changes when an operator has changed a route. Instances learn other changes with the answer
+    /// to the next keepalive.
+    pub fn routes(&self) -> watch::Receiver<u64> {
+        self.routed.subscribe()
+    }
+
+    /// Wakes [`KeepaliveStreams::routes`] if an operator changed the route of one of these
+    /// services.
+    pub fn published(&self, registry: &Registry, changed: &[&ServiceName]) {
+        let services = changed.iter().filter_map(|name| registry.service(name));
+        let by_operators = services.filter(|service| service.history().len() > 1);
+        let newest = by_operators.map(|service| service.route_revision().0).max();
+        let newest = newest.unwrap_or_default();
+        self.routed.send_if_modified(|known| {
+            let is_newer = newest > *known;
+            *known = newest.max(*known);
+            is_newer
+        });
+    }
+
+    /// The leases whose instances have to retire.
+    pub fn retiring<'a>(&self, leases: impl Iterator<Item = &'a LeaseKey>) -> Vec<LeaseKey> {
+        let streams = self.streams();
+        if streams.retiring.is_empty() {
+            return Vec::new();
+        }
+        let retiring = leases.filter(|lease| streams.retiring.contains(*lease));
+        retiring.cloned().collect()
+    }
+
+    /// The leases whose instances an operator has drained.
+    pub fn drained<'a>(&self, leases: impl Iterator<Item = &'a LeaseKey>) -> HashSet<LeaseKey> {
+        let streams = self.streams();
+        if streams.drained.is_empty() {
+            return HashSet::new();
+        }
+        let drained = leases.filter(|lease| streams.drained.contains(*lease));
+        drained.cloned().collect()
+    }
+
+    /// Instance ids that were registered repeatedly within the last minute, with the number of
+    /// times.
+    pub fn contested(&self, service: &ServiceName) -> Vec<(InstanceId, usize)> {
+        self.streams().takeovers.contested(Instant::now(), service)
+    }
+
+    /// Whether this instance was removed because its keepalives stopped. Only the latest removals
+    /// since the start of this replica are known.
+    pub fn has_expired(&self, instance: &Registered<'_>) -> bool {
+        self.streams().expired.contains(instance)
+    }
+
+    pub fn open_stream(&self) -> StreamId {
+        let mut streams = self.streams();
+        streams.next += 1;
+        streams.open += 1;
+        StreamId(streams.next)
+    }
+
+    /// Closes a keepalive stream. Reports the first `broken` of its leases to the leader, except
+    /// those that use another stream of this replica. After a pause of this process it reports
+    /// none: the instances use other replicas by then, and a new leader may not know that yet.
+    pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken: usize) {
+        let mut streams = self.streams();
+        streams.open = streams.open.saturating_sub(1);
+        let mut abandoned = Vec::new();
+        for (position, lease) in leases.into_iter().enumerate() {
+            if streams.holders.get(&lease) == Some(&stream) {
+                streams.holders.remove(&lease);
+                abandoned.extend((position < broken).then_some(lease));
+            }
+        }
+        drop(streams);
+        if broken > 0 && !self.lessor.was_paused() {
+            self.report_broken(abandoned);
+        }
+    }
+
+    pub fn stream_count(&self) -> usize {
+        self.streams().open
+    }
+
+    /// Handles applied events of the log.
+    pub fn applied(&self, registry: &Registry, events: &[Event]) {
+        let mut has_notice = false;
+        let mut streams = self.streams();
+        streams
+            .takeovers
+            .applied(Instant::now(), wall_clock::now_ms(), events);
+        streams.expired.applied(events);
+        for event in events {
+            match event {
+                Event::GroupRetiring { service, group } => {
+                    has_notice |= streams.retire(registry, service, group);
+                }
+                Event::LeaseGranted {
+                    key, leaving: true, ..
+                }
+                | Event::LeaseLeaving { key, .. } => {
+                    has_notice |= streams.update_drained(registry, key);
+                }
+                Event::LeaseEnded { key } => {
+                    streams.drained.remove(key);
+                    streams.retiring.remove(key);
+                    streams.draining.lease_ended(key);
+                    streams.holders.remove(key);
+                }
+                Event::AddressReused { .. } => has_notice = true,
+                _ => {}
+            }
+        }
+        drop(streams);
+        if has_notice {
+            self.wake_streams();
+        }
+    }
+
+    pub fn restored(&self, registry: &Registry) {
+        let mut streams = self.streams();
+        streams.retiring.clear();
+        streams.drained.clear();
+        let mut retiring = HashSet::new();
+        for service in registry.services() {
+            let drained = service.drains().filter_map(|(id, _)| service.instance(id));
+            let drained = drained.map(|instance| instance.lease_key(service.name()));
+            streams.drained.extend(drained);
+            for group in service.groups().filter(|group| group.retiring) {
+                streams.retire(registry, service.name(), &group.name);
+                retiring.insert((service.name().clone(), group.name.clone()));
+            }
+        }
+        streams.draining.retain(&retiring);
+        drop(streams);
+        self.wake_streams();
+    }
+
+    /// Groups whose instances retire when no call to them is in flight.
+    pub fn draining(&self) -> Vec<GroupKey> {
+        self.streams().draining.groups()
+    }
+
+    /// Remaining time in which the instances of a draining group may stay; `None` if the group does
+    /// not drain.
+    pub fn drain_left(&self, group: &GroupKey) -> Option<Duration> {
+        self.streams().draining.left(Instant::now(), group)
+    }
+
+    pub fn end_drain(&self, group: &GroupKey) {
+        let mut streams = self.streams();
+        let leases = streams.draining.end(group);
+        streams.retiring.extend(leases);
+        drop(streams);
+        self.wake_streams();
+    }
+
+    fn wake_streams(&self) {
+        self.notices
+            .send_modify(|count| *count = count.wrapping_add(1));
+    }
+
+    /// Number of times that a lease moved to another stream. [`KeepaliveStreams::hold`] returns it
+    /// too.
+    pub fn moves(&self) -> u64 {
+        self.streams().moves
+    }
+
+    /// Assigns leases to the stream on which their keepalives come from now on. Returns
+    /// [`KeepaliveStreams::moves`].
+    pub fn hold<'a>(&self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) -> u64 {
+        let mut streams = self.streams();
+        streams.hold(stream, leases);
+        streams.moves
+    }
+
+    pub fn forget(&self, leases: &[LeaseKey]) {
+        if leases.is_empty() {
+            return;
+        }
+        let mut streams = self.streams();
+        for lease in leases {
+            streams.holders.remove(lease);
+        }
+    }
+
+    /// Renews leases at the leader. Returns those that are lost.
+    ///
+    /// # Errors
+    /// No leader was reached. The leases did not change, and can be renewed through another
+    /// replica.
+    pub async fn renew(
+        &self,
+        handle: &Handle,
+        leases: Vec<LeaseKey>,
+    ) -> Result<Vec<LeaseKey>, NoLeader> {
+        if let Some(lost) = self.lessor.renew(handle, self.id, &leases).await {
+            return Ok(lost);
+        }
+        let (answer, answered) = oneshot::channel();
+        let forwarded = Forwarded::Renewed(leases, answer);
+        self.forwarder.send(forwarded).await.map_err(|_| NoLeader)?;
+        answered.await.map_err(|_| NoLeader)
+    }
+
+    /// Tells the leader that the keepalive stream of these leases broke.
+    fn report_broken(&self, leases: Vec<LeaseKey>) {
+        if leases.is_empty() || self.lessor.lock().on_stream_closed(self.id, &leases) {
+            return;
+        }
+        // The leases expire later if the queue is full.
+        if self.forwarder.try_send(Forwarded::Broken(leases)).is_err() {
+            warn!("too many keepalives wait to be forwarded; broken streams were not reported");
+        }
+    }
+
+    fn streams(&self) -> MutexGuard<'_, Streams> {
+        self.streams.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter;
+
+    use tokio::sync::mpsc;
+    use tokio::time::advance;
+
+    use super::*;
+    use crate::callers::views::fallback::testing::Catalog;
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_that_broke_during_a_pause_are_not_reported() {
+        let (sender, mut forwarded) = mpsc::channel(1);
+        let streams = KeepaliveStreams::new(1, Arc::default(), sender);
+        let lease = Catalog::with(&[("v1", 1)]).lease("v1-0");
+        for (passed_ms, is_reported) in [
+            (0, true),
+            (900, true),
+            (5_000, false),
+            (900, false),
+            (200, true),
+        ] {
+            let stream = streams.open_stream();
+            streams.hold(stream, iter::once(&lease));
+            advance(Duration::from_millis(passed_ms)).await;
+            streams.close_stream(stream, vec![lease.clone()], 1);
+            assert_eq!(forwarded.try_recv().is_ok(), is_reported, "{passed_ms}");
+        }
+    }
+}

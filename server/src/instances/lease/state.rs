@@ -1,0 +1,295 @@
+//! The state of one lease, and what happens to it at a given time.
+
+use std::time::Duration;
+
+use trimtab_registry::name::Zone;
+use trimtab_registry::revision::Revision;
+
+use super::LeaseSettings;
+use super::clock::LeaseTime;
+use crate::instances::lease::expiry_stats::{Counted, FailureDomain, KeepaliveSource};
+
+/// A period in which this replica leads or follows without a change.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LeaderTerm {
+    /// Number of the period. Two periods may begin at the same lease time.
+    pub(crate) number: u32,
+    /// Start of the period in which this replica leads. While it follows: start of the last such
+    /// period.
+    pub(crate) since: LeaseTime,
+}
+
+/// The properties of a new lease.
+#[derive(Clone, Debug)]
+pub(crate) struct Granted {
+    pub(crate) ttl: Duration,
+    pub(crate) zone: Zone,
+    pub(crate) leaving: bool,
+    pub(crate) suspect_since: Option<Revision>,
+}
+
+/// One lease. Rare properties are in `flags`, to save memory.
+#[derive(Clone, Debug)]
+pub(crate) struct Lease {
+    /// Time to live in milliseconds.
+    ttl_ms: u32,
+    /// The leader term in which the other fields were set.
+    leader_term: u32,
+    /// Time of the last keepalive.
+    renewed: LeaseTime,
+    source: KeepaliveSource,
+    zone: Zone,
+    /// `None` if all flags have their default.
+    flags: Option<Box<LeaseFlags>>,
+    /// The time of the next check. Only the table changes it.
+    pub(crate) next_check: NextCheck,
+}
+
+/// Properties that few leases have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct LeaseFlags {
+    /// The instance is draining; its expiry does not count as a failure.
+    leaving: bool,
+    /// It becomes SUSPECT at this time if no keepalive comes.
+    renew_by: Option<LeaseTime>,
+    /// The revision at which it became SUSPECT.
+    suspect_since: Option<Revision>,
+    /// It is SUSPECT, and a keepalive came since.
+    returned: bool,
+    /// SUSPECT was proposed, and no keepalive came since.
+    suspect_pending: bool,
+    /// The time at which it became due for removal.
+    due: Option<LeaseTime>,
+    expiring: bool,
+    /// The last proposal without a result.
+    proposed: Option<Proposed>,
+}
+
+/// A proposal to change the state of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Proposed {
+    at: LeaseTime,
+    /// Whether a keepalive came since.
+    renewed: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NextCheck {
+    At(LeaseTime),
+    /// Never: it is due for removal.
+    Due,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// No change before this time.
+    Wait(LeaseTime),
+    /// It becomes SUSPECT.
+    Suspect,
+    /// It is not SUSPECT any more.
+    Revive,
+    Expire(Revision),
+}
+
+impl Lease {
+    /// Creates a lease that counts as renewed `now`.
+    pub(crate) fn new(now: LeaseTime, leader_term: LeaderTerm, granted: Granted) -> Self {
+        let mut lease = Self {
+            ttl_ms: u32::try_from(granted.ttl.as_millis()).unwrap_or(u32::MAX),
+            leader_term: leader_term.number,
+            renewed: now,
+            source: KeepaliveSource::NONE_YET,
+            zone: granted.zone,
+            flags: None,
+            next_check: NextCheck::Due,
+        };
+        lease.set_flag(|flags| {
+            flags.leaving = granted.leaving;
+            flags.suspect_since = granted.suspect_since;
+        });
+        lease
+    }
+
+    fn flags(&self) -> LeaseFlags {
+        self.flags.as_deref().copied().unwrap_or_default()
+    }
+
+    fn set_flag(&mut self, change: impl FnOnce(&mut LeaseFlags)) {
+        let mut flags = self.flags();
+        change(&mut flags);
+        match &mut self.flags {
+            _ if flags == LeaseFlags::default() => self.flags = None,
+            Some(before) => **before = flags,
+            None => self.flags = Some(Box::new(flags)),
+        }
+    }
+
+    /// Whether its keepalives stopped: it is SUSPECT, or SUSPECT was proposed.
+    pub(crate) fn is_silent(&self) -> bool {
+        let is = self.flags();
+        is.suspect_pending || (is.suspect_since.is_some() && !is.returned)
+    }
+
+    /// Whether it is SUSPECT in the applied state.
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.flags().suspect_since.is_some()
+    }
+
+    pub(crate) fn ttl(&self) -> Duration {
+        Duration::from_millis(u64::from(self.ttl_ms))
+    }
+
+    pub(crate) fn is_expiring(&self) -> bool {
+        self.flags().expiring
+    }
+
+    /// The time at which it became due for removal, if it is.
+    pub(crate) fn due(&self) -> Option<LeaseTime> {
+        self.flags()
+            .due
+            .filter(|_| self.next_check == NextCheck::Due)
+    }
+
+    /// Marks the lease as due for removal. Returns the time since which it is due.
+    pub(crate) fn fall_due(&mut self, now: LeaseTime) -> LeaseTime {
+        let since = self.flags().due.unwrap_or(now);
+        self.set_flag(|flags| flags.due = Some(since));
+        since
+    }
+
+    /// How mass-expiry protection counts it.
+    pub(crate) fn counted(&self) -> Counted {
+        let is = self.flags();
+        let belongs = !is.leaving && !is.expiring;
+        let domain = belongs.then(|| FailureDomain {
+            zone: self.zone.clone(),
+            source: self.source,
+        });
+        let silent = self.is_silent();
+        Counted { domain, silent }
+    }
+
+    /// Whether a keepalive through replica `via` changes only the time of the last keepalive.
+    pub(crate) fn is_steady(&self, leader_term: LeaderTerm, via: u64) -> bool {
+        self.leader_term == leader_term.number
+            && self.source == KeepaliveSource::through(via)
+            && !self.is_silent()
+            && !self.is_expiring()
+    }
+
+    /// Resets what an earlier leader term set, and counts the lease as renewed at the start of this
+    /// term. It must be called before each change.
+    pub(crate) fn enter(&mut self, leader_term: LeaderTerm) {
+        if self.leader_term != leader_term.number {
+            self.leader_term = leader_term.number;
+            self.renewed = self.renewed.max(leader_term.since);
+            self.source = KeepaliveSource::NONE_IN_TERM;
+            self.set_flag(|flags| {
+                flags.renew_by = None;
+                flags.proposed = None;
+                flags.due = None;
+                flags.expiring = false;
+            });
+        }
+    }
+
+    pub(crate) fn renew(&mut self, now: LeaseTime, via: u64) {
+        self.renewed = now;
+        self.source = KeepaliveSource::through(via);
+        if self.flags.is_some() {
+            self.set_flag(|flags| {
+                flags.renew_by = None;
+                flags.suspect_pending = false;
+                flags.due = None;
+                flags.expiring = false;
+                flags.returned = flags.suspect_since.is_some();
+                if let Some(proposed) = &mut flags.proposed {
+                    proposed.renewed = true;
+                }
+            });
+        }
+    }
+
+    /// Sets a deadline for the next keepalive. If `via` is set and the last keepalive came through
+    /// another replica, nothing changes. Returns whether the deadline was set.
+    pub(crate) fn must_renew(&mut self, by: LeaseTime, via: Option<u64>) -> bool {
+        let source = self.source.replica();
+        let elsewhere = via.is_some() && source.is_some() && source != via;
+        if !elsewhere {
+            self.set_flag(|flags| {
+                flags.renew_by = Some(flags.renew_by.map_or(by, |earlier| earlier.min(by)))
+            });
+        }
+        !elsewhere
+    }
+
+    pub(crate) fn mark_proposed(&mut self, now: LeaseTime) {
+        let proposed = Proposed {
+            at: now,
+            renewed: false,
+        };
+        self.set_flag(|flags| flags.proposed = Some(proposed));
+    }
+
+    pub(crate) fn mark_suspect(&mut self, now: LeaseTime) {
+        self.mark_proposed(now);
+        self.set_flag(|flags| flags.suspect_pending = true);
+    }
+
+    pub(crate) fn mark_expiring(&mut self, now: LeaseTime) {
+        self.mark_proposed(now);
+        self.set_flag(|flags| flags.expiring = true);
+    }
+
+    pub(crate) fn suspected(&mut self, since: Revision) {
+        self.set_flag(|flags| {
+            flags.suspect_since = Some(since);
+            flags.returned = flags
+                .proposed
+                .take()
+                .is_some_and(|proposed| proposed.renewed);
+            flags.suspect_pending = false;
+        });
+    }
+
+    pub(crate) fn revived(&mut self) {
+        self.set_flag(|flags| {
+            flags.suspect_since = None;
+            flags.returned = false;
+            flags.suspect_pending = false;
+            flags.proposed = None;
+        });
+    }
+
+    pub(crate) fn leaves(&mut self, leaving: bool) {
+        self.set_flag(|flags| flags.leaving = leaving);
+    }
+
+    /// The next change, as of `now`.
+    pub(crate) fn next(&self, now: LeaseTime, settings: &LeaseSettings) -> Next {
+        let is = self.flags();
+        let answer_by = is
+            .proposed
+            .map(|proposed| proposed.at.after(settings.retry));
+        if let Some(answer_by) = answer_by.filter(|by| *by > now) {
+            return Next::Wait(answer_by);
+        }
+        let (deadline, then) = match is.suspect_since {
+            Some(_) if is.returned => return Next::Revive,
+            Some(since) => {
+                let over = self.renewed.after(self.ttl());
+                (over, Next::Expire(since))
+            }
+            None => {
+                let silent = self.renewed.after(self.ttl() * 2 / 3);
+                let deadline = is.renew_by.map_or(silent, |by| by.min(silent));
+                (deadline, Next::Suspect)
+            }
+        };
+        if deadline > now {
+            Next::Wait(deadline)
+        } else {
+            then
+        }
+    }
+}

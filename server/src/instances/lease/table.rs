@@ -1,0 +1,166 @@
+//! All leases, ordered by the time of their next check.
+
+use std::cmp::Reverse;
+#[cfg(test)]
+use std::collections::BTreeSet;
+use std::collections::binary_heap::PeekMut;
+use std::collections::{BinaryHeap, HashMap};
+
+use trimtab_registry::instance::LeaseKey;
+
+use super::clock::LeaseTime;
+use crate::instances::lease::state::{Lease, NextCheck};
+
+/// Minimum number of outdated checks before they are removed.
+const OUTDATED_MAX: usize = 1_024;
+
+#[derive(Debug, Default)]
+pub(crate) struct LeaseTable {
+    leases: HashMap<LeaseKey, Lease>,
+    /// The next checks, the earliest first. A check is outdated if its lease has ended, or has
+    /// another time for it.
+    checks: BinaryHeap<Reverse<(LeaseTime, LeaseKey)>>,
+}
+
+impl LeaseTable {
+    pub(crate) fn len(&self) -> usize {
+        self.leases.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    pub(crate) fn get(&self, key: &LeaseKey) -> Option<&Lease> {
+        self.leases.get(key)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &LeaseKey) -> Option<&mut Lease> {
+        self.leases.get_mut(key)
+    }
+
+    /// Adds a new lease, to be checked at this time. Returns the lease that it replaces.
+    pub(crate) fn insert(
+        &mut self,
+        key: &LeaseKey,
+        mut lease: Lease,
+        check: LeaseTime,
+    ) -> Option<Lease> {
+        lease.next_check = NextCheck::At(check);
+        let replaced = self.leases.insert(key.clone(), lease);
+        self.add_check(key, check);
+        replaced
+    }
+
+    pub(crate) fn remove(&mut self, key: &LeaseKey) -> Option<Lease> {
+        let lease = self.leases.remove(key)?;
+        // Thousands of leases may have ended together.
+        if self.leases.len() < self.leases.capacity() / 4 {
+            self.leases.shrink_to(2 * self.leases.len());
+            self.remove_outdated_checks();
+        }
+        Some(lease)
+    }
+
+    pub(crate) fn check_at(&mut self, key: &LeaseKey, check: LeaseTime) {
+        let Some(lease) = self.leases.get_mut(key) else {
+            return;
+        };
+        lease.next_check = NextCheck::At(check);
+        self.add_check(key, check);
+    }
+
+    fn add_check(&mut self, key: &LeaseKey, check: LeaseTime) {
+        self.checks.push(Reverse((check, key.clone())));
+        if self.checks.len() > 2 * self.leases.len() + OUTDATED_MAX {
+            self.remove_outdated_checks();
+        }
+    }
+
+    /// The lease is due for removal, and needs no further check.
+    pub(crate) fn mark_due(&mut self, key: &LeaseKey) {
+        if let Some(lease) = self.leases.get_mut(key) {
+            lease.next_check = NextCheck::Due;
+        }
+    }
+
+    /// Removes the next check if its time has come. The lease needs another one afterwards.
+    pub(crate) fn take_check(&mut self, now: LeaseTime) -> Option<LeaseKey> {
+        while let Some(next) = self.checks.peek_mut()
+            && next.0.0 <= now
+        {
+            let Reverse(check) = PeekMut::pop(next);
+            if is_current(&self.leases, &check) {
+                return Some(check.1);
+            }
+        }
+        None
+    }
+
+    /// Leaves one check for each lease. Equal checks of a lease are all current, so a filter could
+    /// leave them all.
+    fn remove_outdated_checks(&mut self) {
+        let leases = self.leases.iter();
+        let checks = leases.filter_map(|(key, lease)| match lease.next_check {
+            NextCheck::At(check) => Some(Reverse((check, key.clone()))),
+            NextCheck::Due => None,
+        });
+        self.checks = checks.collect();
+    }
+
+    #[cfg(test)]
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&LeaseKey, &Lease)> {
+        self.leases.iter()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn next_checks(&self) -> Vec<(LeaseTime, &Lease)> {
+        let checks = self.checks.iter().map(|Reverse(check)| check);
+        let checks: BTreeSet<_> = checks
+            .filter(|check| is_current(&self.leases, check))
+            .collect();
+        checks
+            .into_iter()
+            .map(|(check, key)| (*check, &self.leases[key]))
+            .collect()
+    }
+}
+
+fn is_current(leases: &HashMap<LeaseKey, Lease>, (check, key): &(LeaseTime, LeaseKey)) -> bool {
+    let lease = leases.get(key);
+    lease.is_some_and(|lease| lease.next_check == NextCheck::At(*check))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use trimtab_registry::name::{InstanceId, ServiceName, Zone};
+    use trimtab_registry::revision::Revision;
+
+    use super::*;
+    use crate::instances::lease::state::{Granted, LeaderTerm};
+
+    /// Otherwise each new check would visit all of them.
+    #[test]
+    fn equal_checks_of_a_lease_do_not_accumulate() {
+        let key = LeaseKey {
+            service: ServiceName::parse("cart").expect("valid"),
+            instance: InstanceId::parse("a").expect("valid"),
+            lease: Revision(1),
+        };
+        let granted = Granted {
+            ttl: Duration::from_secs(3),
+            zone: Zone::parse("").expect("valid"),
+            leaving: false,
+            suspect_since: None,
+        };
+        let (mut table, now) = (LeaseTable::default(), LeaseTime::default());
+        table.insert(&key, Lease::new(now, LeaderTerm::default(), granted), now);
+        for _ in 0..3 * OUTDATED_MAX {
+            table.check_at(&key, now);
+        }
+        assert!(table.checks.len() <= OUTDATED_MAX + 2);
+        assert_eq!(table.take_check(now), Some(key));
+    }
+}

@@ -1,0 +1,104 @@
+//! What operators see: the status of services and replicas, alarms, the timeline, and the webhook.
+//!
+//! [`Monitor`] has one method for each request that only reads. It knows no protocol.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use trimtab_registry::name::ServiceName;
+use trimtab_rollout::Controller;
+
+use self::background::Recorded;
+use self::timeline::Timeline;
+use self::webhook::sender::Sender;
+use crate::callers::Callers;
+use crate::cluster::Cluster;
+use crate::instances::Instances;
+use crate::net::Net;
+use crate::tasks::{Supervisor, TaskFailures};
+
+mod acks;
+mod alarm_tracker;
+pub(crate) mod alarms;
+mod background;
+mod caller_list;
+mod callers_behind;
+mod certificates;
+pub(crate) mod clients;
+pub(crate) mod cluster_status;
+mod describe;
+mod describe_all;
+pub(crate) mod describe_rollout;
+mod history;
+pub(crate) mod overview;
+pub(crate) mod rollouts;
+mod service_details;
+mod service_health;
+mod sources;
+mod stored_state;
+pub mod timeline;
+pub(crate) mod unsupported_settings;
+pub mod webhook;
+
+/// The handle of this part.
+#[derive(Debug)]
+pub(crate) struct Monitor {
+    pub(crate) timeline: Arc<Timeline>,
+    /// `None`: the replica has no webhook.
+    pub(crate) webhook: Option<Arc<Sender>>,
+    /// The services with an alarm about failed calls, as of the last status.
+    pub(crate) failing: watch::Sender<Arc<BTreeSet<ServiceName>>>,
+    /// The analysis of the rollouts, while this replica leads. The loop of rollouts updates it.
+    pub(crate) analysis: Arc<Mutex<Option<Controller>>>,
+    recorded: Recorded,
+    /// Held while a service is described. The description of a large service takes milliseconds,
+    /// and many at a time would delay the heartbeats between replicas.
+    describing: tokio::sync::Mutex<()>,
+    /// Random. Copies of one data directory differ only in this.
+    process_id: u64,
+    task_failures: Arc<TaskFailures>,
+    cluster: Arc<Cluster>,
+    callers: Arc<Callers>,
+    instances: Arc<Instances>,
+    net: Arc<Net>,
+}
+
+impl Monitor {
+    pub(crate) fn start(
+        tasks: &Supervisor,
+        cluster: &Arc<Cluster>,
+        callers: &Arc<Callers>,
+        instances: &Arc<Instances>,
+        net: &Arc<Net>,
+        timeline: Arc<Timeline>,
+        webhook: Option<Sender>,
+    ) -> Arc<Monitor> {
+        let monitor = Arc::new(Monitor {
+            timeline,
+            webhook: webhook.map(Arc::new),
+            failing: watch::Sender::default(),
+            analysis: Arc::default(),
+            recorded: Recorded::default(),
+            describing: tokio::sync::Mutex::default(),
+            process_id: rand::random(),
+            task_failures: Arc::clone(tasks.failures()),
+            cluster: Arc::clone(cluster),
+            callers: Arc::clone(callers),
+            instances: Arc::clone(instances),
+            net: Arc::clone(net),
+        });
+        tasks.restarting("monitor", &monitor, Monitor::monitor_services);
+        tasks.restarting("load-history", &monitor, Monitor::record_load);
+        tasks.restarting("certificate-log", &monitor, Monitor::log_certificate_alarms);
+        tasks.restarting("webhook", &monitor, |monitor| async move {
+            monitor
+                .cluster
+                .raft
+                .while_leading(|_| webhook::run(&monitor))
+                .await;
+        });
+        monitor
+    }
+}

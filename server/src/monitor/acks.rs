@@ -1,0 +1,181 @@
+//! Streams how many callers acknowledged a revision.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{FutureExt as _, Stream, stream};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use trimtab_proto::v1::{AcksRequest, AcksResponse, Laggard};
+use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::rejection::Invalid;
+
+use crate::callers::cluster_acks::Acks;
+use crate::errors::from_invalid;
+use crate::monitor::Monitor;
+
+const LAGGARDS_MAX: usize = 100;
+/// Minimum time between two requests to the replicas.
+const ROUND_EVERY: Duration = Duration::from_millis(10);
+/// The time between two requests is at least the age of the stream divided by this. So a stream
+/// that never ends costs little.
+const AGE_PER_ROUND: u32 = 20;
+/// Minimum time between two requests when all connected callers have confirmed, and others may
+/// reconnect.
+const ROUND_FOR_ABSENT_EVERY: Duration = Duration::from_millis(100);
+/// Time after which an answer is sent although nothing changed.
+const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Monitor {
+    /// Sends an answer after each change and each second, until all callers have confirmed.
+    /// Each collection of acks takes one of the permits of `collections`, if there are any.
+    pub(crate) fn acks(
+        self: &Arc<Self>,
+        request: AcksRequest,
+        collections: Option<Arc<Semaphore>>,
+    ) -> Result<impl Stream<Item = Result<AcksResponse, Status>> + Send + use<>, Status> {
+        if request.services.is_empty() || request.services.len() > SERVICES_PER_CHANGE_MAX {
+            return Err(from_invalid(Invalid::new(
+                "services",
+                request.services.len(),
+                "must be 1 to 64",
+            )));
+        }
+        let services = request.services.iter().map(|name| ServiceName::parse(name));
+        let services: BTreeSet<ServiceName> =
+            services.collect::<Result<_, _>>().map_err(from_invalid)?;
+        let following = Following {
+            monitor: Arc::clone(self),
+            services: services.into_iter().collect(),
+            revision: request.revision,
+            collections,
+            opened: Instant::now(),
+            last: None,
+            ended: false,
+        };
+        // A task of its own, because a stream is not polled while its client reads nothing. Its
+        // requests to other replicas would then stay unread, and block the connections to them.
+        Ok(stream::unfold(following, |mut following| async move {
+            let next = tokio::spawn(async move { Some((following.next().await?, following)) });
+            AbortOnDropHandle::new(next).await.ok()?
+        }))
+    }
+}
+
+struct Following {
+    monitor: Arc<Monitor>,
+    services: Vec<ServiceName>,
+    revision: u64,
+    collections: Option<Arc<Semaphore>>,
+    opened: Instant,
+    last: Option<(AcksResponse, Instant)>,
+    ended: bool,
+}
+
+impl Following {
+    /// Collects the acks from all replicas. Returns when all callers have confirmed the revision,
+    /// or after a short time.
+    async fn collect(&self) -> Acks {
+        let (monitor, services, revision) = (&self.monitor, &self.services, self.revision);
+        let permit = async || self.collections.as_ref()?.acquire().await.ok();
+        let (_permit, waits_for) = match permit().now_or_never() {
+            Some(permit) => (permit, revision),
+            // Hundreds of instances of a service drain at once. They must not wait for slow callers
+            // one after another.
+            None => {
+                monitor
+                    .callers
+                    .ack_collector
+                    .confirmed(services, revision)
+                    .await;
+                (permit().await, 0)
+            }
+        };
+        // A replica that has applied the change knows all members.
+        let is_behind = self.is_behind();
+        let callers = monitor
+            .callers
+            .ack_collector
+            .collect_when(services, waits_for)
+            .await;
+        let mut acks = callers.acks(services, revision);
+        if is_behind {
+            let reason_to_wait = "the replica that answers has not applied the change yet";
+            acks.reasons_to_wait.push(reason_to_wait.to_owned());
+        }
+        acks
+    }
+
+    fn is_behind(&self) -> bool {
+        self.monitor.cluster.raft.status().borrow().applied < self.revision
+    }
+
+    async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
+        if self.ended {
+            return None;
+        }
+        loop {
+            // A replica that is cut off would never see the acks of callers that have left it.
+            if self.last.is_some() && self.monitor.callers.server_state.is_cut_off() {
+                self.ended = true;
+                let words = "the replica has no leader; use another one";
+                return Some(Err(Status::unavailable(words)));
+            }
+            let (began, was_behind) = (Instant::now(), self.is_behind());
+            let acks = self.collect();
+            let Some(acks) = self.monitor.cluster.stop.run_until_cancelled(acks).await else {
+                self.ended = true;
+                let words = "the replica is stopping; use another one";
+                return Some(Err(Status::unavailable(words)));
+            };
+            let all_follow = acks.laggards.is_empty() && !was_behind;
+            let pause = if all_follow {
+                ROUND_FOR_ABSENT_EVERY
+            } else {
+                ROUND_EVERY
+            };
+            let answer = message(acks);
+            let news = match &self.last {
+                None => true,
+                Some((last, at)) => *last != answer || at.elapsed() >= ANSWER_INTERVAL,
+            };
+            if news {
+                self.ended = answer.complete;
+                self.last = Some((answer.clone(), Instant::now()));
+                return Some(Ok(answer));
+            }
+            let pause = pause.max(self.opened.elapsed() / AGE_PER_ROUND);
+            sleep_until(began + pause).await;
+        }
+    }
+}
+
+/// Takes the acks by value: a waiting stream must not keep the list of all callers in memory.
+fn message(acks: Acks) -> AcksResponse {
+    let laggards = acks.laggards.iter().take(LAGGARDS_MAX);
+    AcksResponse {
+        callers: acks.callers as u32,
+        confirmed: acks.confirmed() as u32,
+        laggards: laggards
+            .map(|caller| Laggard {
+                caller_id: caller.caller_id.clone(),
+                name: caller.name.clone(),
+                replica_id: caller.replica,
+                service: caller.service.clone(),
+                revision: caller.revision,
+                kind: caller.kind.clone(),
+            })
+            .collect(),
+        unreachable_replicas: acks.unreachable.clone(),
+        complete: acks.complete(),
+        warnings: acks
+            .warnings()
+            .chain(acks.reasons_to_wait.iter().cloned())
+            .collect(),
+        absent: acks.absent,
+    }
+}

@@ -1,0 +1,163 @@
+//! Alarms about callers that use an older route, reject updates, or cannot be counted (pure).
+
+use std::time::Duration;
+
+use trimtab_proto::eureka;
+use trimtab_proto::internal::v1::CallerAck;
+use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::printable::quoted;
+
+use super::{alarm, command, since};
+use crate::callers::connected::DNS;
+use crate::callers::connected::acked_revisions::CallerCount;
+use crate::monitor::callers_behind::{Behind, behind_for};
+
+const NAMED_MAX: usize = 5;
+
+/// Time after which a caller is late.
+const ALARM_AFTER: Duration = Duration::from_secs(2);
+
+/// Time after which a DNS client is late. DNS clients may use an answer for 5 seconds.
+const DNS_ALARM_AFTER: Duration = Duration::from_secs(10);
+
+/// The callers of a service. Only `count` decides about alarms, so all screens have the same.
+#[derive(Debug, Default)]
+pub(crate) struct CallerFacts<'a> {
+    pub(crate) count: CallerCount,
+    /// For names in the message. Empty in a list of many services.
+    pub(crate) behind: &'a [Behind<'a>],
+    /// For the reason in the message: callers of one kind reject for the same reason.
+    pub(crate) rejection: Option<&'a CallerAck>,
+}
+
+/// One alarm for all callers that are late. `changes` has the route revisions and their age.
+pub(super) fn late(
+    service: &ServiceName,
+    callers: &CallerFacts<'_>,
+    changes: &[(u64, Duration)],
+    now_ms: u64,
+) -> Option<Alarm> {
+    let count = callers.count;
+    let late_for =
+        |lowest: Option<u64>, after| behind_for(lowest?, changes).filter(|age| *age >= after);
+    let of_dns = late_for(count.lowest_behind_by_dns, DNS_ALARM_AFTER);
+    let of_eureka = late_for(count.lowest_behind_by_eureka, eureka::CONFIRMS_WITHIN);
+    let longest = late_for(count.lowest_behind, ALARM_AFTER)
+        .max(of_dns)
+        .max(of_eureka)?;
+    let raised = if callers.behind.is_empty() {
+        let behind = count.callers.saturating_sub(count.confirmed);
+        let message = format!("{behind} of {} callers use an older route", count.callers);
+        without_names(service, AlarmKind::CallersBehind, message)
+    } else {
+        let message = format!(
+            "callers that use an older route: {}",
+            names_of_late(callers.behind)
+        );
+        alarm(AlarmKind::CallersBehind, message)
+    };
+    Some(Alarm {
+        since: since(now_ms, longest),
+        ..raised
+    })
+}
+
+fn names_of_late(behind: &[Behind<'_>]) -> String {
+    let mut late = behind.iter().filter_map(|(caller, behind_for)| {
+        let after = match caller.kind.as_str() {
+            DNS => DNS_ALARM_AFTER,
+            eureka::CALLER_KIND => eureka::CONFIRMS_WITHIN,
+            _ => ALARM_AFTER,
+        };
+        Some((&caller.name, behind_for.filter(|age| *age >= after)?))
+    });
+    let named = late.by_ref().take(NAMED_MAX);
+    let named = named.map(|(name, age)| format!("{} for {} s", quoted(name), age.as_secs()));
+    let named = named.collect::<Vec<_>>().join(", ");
+    match late.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+/// One alarm for all callers that reject updates.
+pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Option<Alarm> {
+    let (kind, rejecting) = (AlarmKind::UpdatesRejected, callers.count.rejecting);
+    if rejecting == 0 {
+        return None;
+    }
+    let message =
+        format!("{rejecting} of the callers reject updates and keep their last configuration");
+    Some(match callers.rejection {
+        Some(first) => {
+            let name = quoted(&format!("{} ({})", first.name, first.kind));
+            alarm(kind, format!("{message}; {name}: {:?}", first.refusal))
+        }
+        None => without_names(service, kind, message),
+    })
+}
+
+fn without_names(service: &ServiceName, kind: AlarmKind, message: String) -> Alarm {
+    Alarm {
+        advice: "To see which".to_owned(),
+        action: command(format!("trimtab status {service}")),
+        ..alarm(kind, message)
+    }
+}
+
+/// One alarm for each of these reasons why callers may be missing.
+pub(in crate::monitor) fn unknown(
+    reasons: impl IntoIterator<Item = String>,
+) -> impl Iterator<Item = Alarm> {
+    let reasons = reasons.into_iter();
+    reasons.map(|reason| alarm(AlarmKind::CallersUnknown, reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The alarm about a caller that has missed a change of this age, in seconds.
+    fn alarm_after(age: u64, kind: &str, behind: &[Behind<'_>]) -> Option<Alarm> {
+        let mut callers = CallerFacts {
+            behind,
+            ..CallerFacts::default()
+        };
+        (callers.count.callers, callers.count.confirmed) = (3, 2);
+        callers.count.add_behind(kind, 5);
+        let changes = [(8, 0), (7, age), (5, 600)].map(|(at, age)| (at, Duration::from_secs(age)));
+        late(
+            &ServiceName::parse("catalog").unwrap(),
+            &callers,
+            &changes,
+            1_000_000,
+        )
+    }
+
+    #[test]
+    fn callers_are_late_after_2_seconds_and_dns_after_10() {
+        for (kind, age) in [("", 2), (DNS, 10)] {
+            assert_eq!(alarm_after(age - 1, kind, &[]), None);
+            let raised = alarm_after(age, kind, &[]).expect("an alarm");
+            assert_eq!(raised.message, "1 of 3 callers use an older route");
+        }
+    }
+
+    #[test]
+    fn alarm_names_late_callers_and_starts_with_the_first_missed_change() {
+        let caller = |name: &str| CallerAck {
+            name: name.to_owned(),
+            ..CallerAck::default()
+        };
+        let (stuck, busy, new) = (caller("web-3"), caller("web-1"), caller("new"));
+        let seconds = |seconds| Some(Duration::from_secs(seconds));
+        let behind = [(&stuck, seconds(240)), (&busy, seconds(1)), (&new, None)];
+        let raised = alarm_after(240, "", &behind).expect("an alarm");
+        assert_eq!(
+            raised.message,
+            "callers that use an older route: \"web-3\" for 240 s"
+        );
+        assert_eq!(raised.since.map(|since| since.seconds), Some(760));
+    }
+}

@@ -1,0 +1,340 @@
+//! Alarms about certificates that end soon, files that cannot be used, and connections without TLS.
+
+use std::time::{Duration, SystemTime};
+
+use humantime::format_rfc3339_seconds;
+use trimtab_proto::v1::alarm::Action;
+use trimtab_proto::v1::{Alarm, AlarmKind, EndingCertificate, ReplicaStatus, Severity};
+use trimtab_tls::credentials::{self, CA_FILE};
+use trimtab_tls::{Role, RoleMapping};
+
+use super::{alarm, command, of_replica};
+use crate::auth::access::issue_command;
+use crate::convert;
+use crate::monitor::Monitor;
+use crate::monitor::certificates;
+
+/// Maximum number of alarms about clients.
+const IN_WORDS_MAX: usize = 10;
+
+const DAY: u64 = 86_400;
+
+/// The last second that can be shown: the end of the year 9999.
+const LAST_SECOND: u64 = 253_402_300_799;
+
+/// An alarm about a certificate that was not renewed becomes critical this time before its end.
+const CRITICAL_SECONDS: u64 = 7 * DAY;
+
+/// The highest severity of the alarms about the certificates of this replica and of its clients.
+pub(crate) fn highest_severity(monitor: &Monitor) -> Severity {
+    let (now, status) = (credentials::now(), certificates::status(monitor));
+    let clients = status.iter().flat_map(|status| &status.clients);
+    let alarms = clients
+        .map(|client| of_client(client, now))
+        .chain(of_own_files(monitor));
+    alarms
+        .map(|alarm| alarm.severity())
+        .max()
+        .unwrap_or_default()
+}
+
+/// Stands for all alarms about certificates in a response about services.
+pub(in crate::monitor) fn summary(highest: Severity) -> Option<Alarm> {
+    let (kind, message) = match highest {
+        Severity::Unspecified => return None,
+        Severity::Warning | Severity::Error => {
+            (AlarmKind::CertificateDue, "certificates must be replaced")
+        }
+        Severity::Critical => (
+            AlarmKind::CertificateExpiring,
+            "certificates must be replaced now: they end within 7 days, or have ended",
+        ),
+    };
+    Some(Alarm {
+        advice: "To see which".to_owned(),
+        action: command("trimtab cluster status"),
+        ..alarm(kind, message)
+    })
+}
+
+/// The kind of the alarm about a certificate that is due for renewal.
+fn kind_of_due(ends: u64, now: u64) -> AlarmKind {
+    if ends < now.saturating_add(CRITICAL_SECONDS) {
+        AlarmKind::CertificateExpiring
+    } else {
+        AlarmKind::CertificateDue
+    }
+}
+
+/// Alarms about the certificate files of this replica.
+pub(crate) fn of_own_files(monitor: &Monitor) -> Vec<Alarm> {
+    let Some(tls) = monitor.net.tls.as_deref() else {
+        return Vec::new();
+    };
+    let (id, now) = (monitor.cluster.id, credentials::now());
+    let (loaded, directory) = (
+        tls.credentials.current(),
+        tls.credentials.directory().display(),
+    );
+    let certificate = loaded.certificate();
+    let replace = format!("Replace the files in {directory}");
+    let due = |due_at: u64, ends: u64, message: String| Alarm {
+        since: Some(convert::timestamp(due_at.saturating_mul(1_000))),
+        ..of_replica(id, kind_of_due(ends, now), message)
+    };
+    let mut alarms = Vec::new();
+    if let Some(error) = tls.credentials.problem() {
+        let message = format!(
+            "replica {id} cannot use its new certificate files, and uses the earlier ones: {error}"
+        );
+        alarms.push(of_replica(id, AlarmKind::CertificateInvalid, message));
+    }
+    let role = tls.roles.role(loaded.identity());
+    if !matches!(role, Some(Role::Replica(named)) if named.is_none_or(|named| named == id)) {
+        let message = format!(
+            "the certificate in {directory} belongs to {}, not to replica {id}: other replicas \
+             refuse it",
+            certificate.identity
+        );
+        alarms.push(Alarm {
+            advice: replace.clone(),
+            action: command(issue_command(&Role::Replica(Some(id)))),
+            ..of_replica(id, AlarmKind::CertificateInvalid, message)
+        });
+    }
+    if now >= certificate.renewal_due() {
+        let ends = end(certificate.not_after, now);
+        let message = format!("the certificate of replica {id} {ends}");
+        alarms.push(Alarm {
+            advice: replace,
+            action: issue(certificate.identity.as_str()),
+            ..due(certificate.renewal_due(), certificate.not_after, message)
+        });
+    }
+    if now >= loaded.ca_renewal_due() {
+        let ends = end(loaded.ca_not_after(), now);
+        let message = format!("the CA of the certificate of replica {id} {ends}");
+        alarms.push(Alarm {
+            advice: format!(
+                "Add the next CA to the {CA_FILE} of all replicas and clients. Then replace the \
+                 certificate in {directory} with one of that CA"
+            ),
+            ..due(loaded.ca_renewal_due(), loaded.ca_not_after(), message)
+        });
+    }
+    alarms
+}
+
+/// Alarms about the clients of the replicas, the first end first, and about their TLS settings.
+/// `now` is in seconds since 1970.
+pub(crate) fn of_replicas(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
+    let clients = certificates::ending_clients(replicas);
+    let named = clients.iter().take(IN_WORDS_MAX);
+    let mut alarms: Vec<Alarm> = named.map(|client| of_client(client, now)).collect();
+    let more = clients.len() - alarms.len();
+    if more > 0 {
+        let message = format!("the certificates of {more} more identities end soon or have ended");
+        alarms.push(Alarm {
+            action: command("trimtab auth callers"),
+            ..alarm(AlarmKind::CertificateDue, message)
+        });
+    }
+    alarms.extend(different_cas(replicas));
+    alarms.extend(plain_text(replicas));
+    alarms
+}
+
+fn of_client(client: &EndingCertificate, now: u64) -> Alarm {
+    let (identity, ends) = (&client.identity, end(client.ends, now));
+    let raise = |kind, message: String, advice: &str| Alarm {
+        advice: advice.to_owned(),
+        action: issue(identity),
+        ..alarm(kind, message)
+    };
+    if client.refused {
+        let message =
+            format!("{identity} is refused: its certificate {ends}, and the grace period is over");
+        return raise(AlarmKind::CertificateInvalid, message, "Replace it");
+    }
+    if !client.served_by.is_empty() {
+        let others = match client.connections.saturating_sub(1) {
+            0 => String::new(),
+            others => format!(", as do {others} more of {identity}"),
+        };
+        let instance = &client.served_by;
+        let message = format!("instance {instance} serves a certificate that {ends}{others}");
+        let advice = "Reload or restart the program when its files are replaced";
+        return raise(kind_of_due(client.ends, now), message, advice);
+    }
+    let message = match client.connections {
+        1 => format!("1 connection of {identity} uses a certificate that {ends}"),
+        count => format!("{count} connections of {identity} use a certificate that {ends}"),
+    };
+    raise(kind_of_due(client.ends, now), message, "Replace it")
+}
+
+/// A replica that still trusts an old CA accepts clients that the others refuse.
+fn different_cas(replicas: &[ReplicaStatus]) -> Option<Alarm> {
+    let mut cas = replicas
+        .iter()
+        .filter_map(|replica| Some((replica.id, &replica.certificates.as_ref()?.ca_keys)))
+        // A replica of an earlier version sends none.
+        .filter(|(_, keys)| !keys.is_empty());
+    let (first, expected) = cas.next()?;
+    let (other, _) = cas.find(|(_, keys)| *keys != expected)?;
+    let message = format!("replicas {first} and {other} trust different CAs");
+    Some(Alarm {
+        advice: format!("Put the same {CA_FILE} into the --tls directory of all replicas"),
+        ..alarm(AlarmKind::CertificateInvalid, message)
+    })
+}
+
+fn plain_text(replicas: &[ReplicaStatus]) -> Option<Alarm> {
+    let open = || replicas.iter().filter(|replica| replica.accepts_plain_text);
+    let (advice, next) = match open().next()?.certificates {
+        Some(_) => (
+            "To see which clients use them",
+            "trimtab auth callers --plain-text",
+        ),
+        None => ("To make certificates", "trimtab cert cluster HOST..."),
+    };
+    let ids: Vec<String> = open().map(|replica| replica.id.to_string()).collect();
+    let message = format!(
+        "connections without TLS have all rights, and these replicas accept them: {}",
+        ids.join(", ")
+    );
+    Some(Alarm {
+        advice: advice.to_owned(),
+        action: command(next),
+        ..alarm(AlarmKind::PlainText, message)
+    })
+}
+
+/// The command that makes a new certificate, if `trimtab cert` can have made the old one.
+fn issue(identity: &str) -> Option<Action> {
+    command(issue_command(&RoleMapping::builtin(&identity.into())?))
+}
+
+/// `ends today at 03:00 UTC`, for example. Both times are in seconds since 1970.
+fn end(at: u64, now: u64) -> String {
+    let verb = if at < now { "ended" } else { "ends" };
+    let shown = SystemTime::UNIX_EPOCH + Duration::from_secs(at.min(LAST_SECOND));
+    let shown = format_rfc3339_seconds(shown).to_string();
+    let (date, time) = shown.split_once('T').unwrap_or_default();
+    let day = match (at / DAY).checked_sub(now / DAY) {
+        Some(0) => "today".to_owned(),
+        Some(1) => "tomorrow".to_owned(),
+        _ => format!("on {date}"),
+    };
+    format!("{verb} {day} at {} UTC", time.get(..5).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_proto::v1::CertificateStatus;
+
+    use super::*;
+    use crate::monitor::alarms::texts;
+
+    /// 2026-12-24 at 01:00 UTC.
+    const NOW: u64 = 1_798_074_000;
+
+    fn alarms_of(replicas: &[ReplicaStatus], now: u64) -> Vec<String> {
+        texts(of_replicas(replicas, now))
+    }
+
+    fn replica(id: u64, clients: &[(&str, u64, u32)]) -> ReplicaStatus {
+        let clients = clients
+            .iter()
+            .map(|(identity, ends, connections)| EndingCertificate {
+                identity: (*identity).to_owned(),
+                ends: *ends,
+                connections: *connections,
+                ..EndingCertificate::default()
+            });
+        ReplicaStatus {
+            id,
+            certificates: Some(CertificateStatus {
+                clients: clients.collect(),
+                ..CertificateStatus::default()
+            }),
+            ..ReplicaStatus::default()
+        }
+    }
+
+    #[test]
+    fn connections_of_all_replicas_are_added_by_identity() {
+        let catalog = "spiffe://trimtab/service/catalog";
+        let replicas = [
+            replica(1, &[(catalog, NOW + 7_200, 30), ("dns:web.corp", NOW, 1)]),
+            replica(2, &[(catalog, NOW + 90_000, 10)]),
+        ];
+        assert_eq!(
+            alarms_of(&replicas, NOW),
+            [
+                "1 connection of dns:web.corp uses a certificate that ends today at 01:00 UTC. \
+                 Replace it",
+                "40 connections of spiffe://trimtab/service/catalog use a certificate that ends \
+                 today at 03:00 UTC. Replace it: trimtab cert issue service/catalog --out DIR",
+            ]
+        );
+    }
+
+    #[test]
+    fn alarm_becomes_critical_in_the_last_week() {
+        for (days, severity) in [(8, Severity::Warning), (6, Severity::Critical)] {
+            let replicas = [replica(1, &[("dns:web.corp", NOW + days * DAY, 1)])];
+            assert_eq!(of_replicas(&replicas, NOW)[0].severity(), severity);
+        }
+    }
+
+    #[test]
+    fn replicas_that_trust_different_cas_are_named() {
+        let with_cas = |id, keys: &[u32]| {
+            let mut replica = replica(id, &[]);
+            let certificates = replica.certificates.as_mut().expect("it uses TLS");
+            certificates.ca_keys = keys.to_vec();
+            replica
+        };
+        let same = [with_cas(1, &[7, 8]), with_cas(2, &[7, 8]), with_cas(4, &[])];
+        assert_eq!(alarms_of(&same, NOW), [""; 0]);
+        let [one, two, _] = same;
+        let alarms = alarms_of(&[one, two, with_cas(3, &[7])], NOW);
+        assert!(
+            alarms[0].starts_with("replicas 1 and 3 trust different CAs"),
+            "{alarms:?}"
+        );
+    }
+
+    #[test]
+    fn end_names_the_day() {
+        for (at, expected) in [
+            (NOW + DAY, "ends tomorrow at 01:00 UTC"),
+            (NOW + 2 * DAY, "ends on 2026-12-26 at 01:00 UTC"),
+            (NOW - 60, "ended today at 00:59 UTC"),
+            (NOW - DAY, "ended on 2026-12-23 at 01:00 UTC"),
+            (u64::MAX, "ends on 9999-12-31 at 23:59 UTC"),
+        ] {
+            assert_eq!(end(at, NOW), expected);
+        }
+    }
+
+    #[test]
+    fn replicas_without_tls_are_named_with_the_next_command() {
+        let open = |replica| ReplicaStatus {
+            accepts_plain_text: true,
+            ..replica
+        };
+        let moving = alarms_of(&[open(replica(1, &[])), open(replica(3, &[]))], NOW);
+        assert!(
+            moving[0].contains("accept them: 1, 3. To see which clients"),
+            "{moving:?}"
+        );
+        let insecure = ReplicaStatus {
+            certificates: None,
+            ..open(replica(1, &[]))
+        };
+        assert!(alarms_of(&[insecure], NOW)[0].ends_with("trimtab cert cluster HOST..."));
+        assert_eq!(alarms_of(&[replica(1, &[])], NOW), [""; 0]);
+    }
+}

@@ -1,0 +1,306 @@
+//! Alarms that follow from the status of the replicas (pure).
+
+use trimtab_proto::duration;
+use trimtab_proto::v1::{Alarm, AlarmKind, ReplicaRole, ReplicaStatus};
+
+use super::replica::near_quota;
+use super::{certificates, mass_expiry, of_replica, since};
+use crate::raft::status::ConsensusStatus;
+
+/// A replica that is more entries behind than this has an alarm.
+const LAG_ALARM_ENTRIES: u64 = 1_000;
+
+/// Free disk space below which there is an alarm, or twice the size of a snapshot if that is
+/// larger.
+const DISK_ALARM_BYTES: u64 = 64 << 20;
+
+/// An alarm is raised when less than a tenth of the connections is left.
+const CONNECTIONS_LEFT_ALARM: u64 = 10;
+
+/// The alarms of the `replicas`. `consensus` is that of this replica.
+pub(in crate::monitor) fn alarms(
+    consensus: &ConsensusStatus,
+    replicas: &[ReplicaStatus],
+    now_ms: u64,
+) -> Vec<Alarm> {
+    let mut alarms = Vec::from_iter(no_leader(consensus, replicas));
+    for replica in replicas {
+        alarms.extend(out_of_service(replica).or_else(|| behind(replica, replicas, now_ms)));
+        alarms.extend(audit_fails(replica));
+        alarms.extend(disk_low(replica));
+        alarms.extend(connections_low(replica));
+        alarms.extend(broken_links(replica, replicas));
+    }
+    alarms.extend(near_quota(consensus.snapshot_bytes));
+    alarms.extend(mass_expiry::of_replicas(replicas, now_ms));
+    let of_sources = replicas.iter().flat_map(|replica| &replica.sources);
+    alarms.extend(of_sources.flat_map(|source| super::sources::silent(source, now_ms)));
+    alarms.extend(certificates::of_replicas(replicas, now_ms / 1_000));
+    alarms
+}
+
+/// The replica that reports to be the leader, in the highest term.
+pub(crate) fn self_declared_leader(replicas: &[ReplicaStatus]) -> Option<u64> {
+    let leaders = replicas
+        .iter()
+        .filter(|replica| replica.role() == ReplicaRole::Leader);
+    let newest = leaders.max_by_key(|replica| replica.term);
+    newest.map(|replica| replica.id)
+}
+
+fn no_leader(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
+    if consensus.leader().is_some() {
+        return None;
+    }
+    let id = consensus.id;
+    if let Some(leader) = self_declared_leader(replicas) {
+        let message = format!("replica {id} has no connection to the leader, replica {leader}");
+        return Some(Alarm {
+            advice: "Look at the network between them".to_owned(),
+            ..of_replica(id, AlarmKind::ReplicaUnreachable, message)
+        });
+    }
+    let voters = replicas.iter().filter(|replica| !replica.is_learner);
+    let message = format!(
+        "replica {id} has no leader: no changes are possible until most of the {} replicas with a \
+         vote reach each other",
+        voters.count()
+    );
+    Some(of_replica(id, AlarmKind::NoLeader, message))
+}
+
+fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
+    let ReplicaStatus {
+        id, error, halted, ..
+    } = replica;
+    let (kind, message) = if !replica.reachable {
+        // The error names the replica and the address.
+        (AlarmKind::ReplicaUnreachable, error.clone())
+    } else if !error.is_empty() {
+        (
+            AlarmKind::ReplicaUnreachable,
+            format!("replica {id} has stopped: {error}"),
+        )
+    } else if !halted.is_empty() {
+        (
+            AlarmKind::ReplicaDisk,
+            format!("replica {id} is halted: {halted}"),
+        )
+    } else {
+        return None;
+    };
+    Some(of_replica(*id, kind, message))
+}
+
+fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> Option<Alarm> {
+    let id = replica.id;
+    let raise = |message| of_replica(id, AlarmKind::ReplicaBehind, message);
+    let reports_it = |leader: &&ReplicaStatus| leader.stuck_followers.contains(&id);
+    if let Some(leader) = replicas.iter().find(reports_it) {
+        return Some(Alarm {
+            advice: "Look at its log, its disk and the network between the two".to_owned(),
+            ..raise(format!(
+                "replica {id} makes no progress: it has stored no entry of the leader, replica {}, \
+                 for 10 s or more, and may serve old routes",
+                leader.id
+            ))
+        });
+    }
+    if !replica.caught_up {
+        let uptime = replica.uptime.as_ref().and_then(duration::parse);
+        return Some(Alarm {
+            since: uptime.and_then(|uptime| since(now_ms, uptime)),
+            ..raise(format!("replica {id} has not caught up since it started"))
+        });
+    }
+    let newest = replicas.iter().map(|other| other.commit_index).max()?;
+    let lag = newest.saturating_sub(replica.applied_index);
+    (lag > LAG_ALARM_ENTRIES).then(|| raise(format!("replica {id} is {lag} entries behind")))
+}
+
+fn audit_fails(replica: &ReplicaStatus) -> Option<Alarm> {
+    let (id, problem) = (replica.id, &replica.audit_problem);
+    (!problem.is_empty()).then(|| {
+        let message =
+            format!("replica {id} cannot write its audit file, and changes continue: {problem}");
+        of_replica(id, AlarmKind::AuditFails, message)
+    })
+}
+
+fn disk_low(replica: &ReplicaStatus) -> Option<Alarm> {
+    let needed = DISK_ALARM_BYTES.max(replica.snapshot_bytes.saturating_mul(2));
+    let free = replica.disk_free_bytes.filter(|free| *free < needed)?;
+    let (id, mebibytes) = (replica.id, free >> 20);
+    let message = format!("replica {id} has {mebibytes} MiB left on the disk with its data");
+    Some(Alarm {
+        advice: "Make room. When the disk is full, the replica halts".to_owned(),
+        ..of_replica(id, AlarmKind::ReplicaDisk, message)
+    })
+}
+
+fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
+    let (id, open, max) = (replica.id, replica.connections, replica.connections_max);
+    (open > max - max / CONNECTIONS_LEFT_ALARM).then(|| {
+        let message =
+            format!("replica {id} has {open} of at most {max} connections, and refuses more");
+        Alarm {
+            advice: "Find the clients that open them, or raise its limit of open files".to_owned(),
+            ..of_replica(id, AlarmKind::Overloaded, message)
+        }
+    })
+}
+
+/// An alarm if a replica does not reach others, although all of them answer this one.
+fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
+    let answers = |id: &&u64| {
+        replicas
+            .iter()
+            .any(|other| other.id == **id && other.reachable)
+    };
+    let silent = replica.unanswered_by.iter().filter(answers);
+    let silent: Vec<String> = silent.map(ToString::to_string).collect();
+    (!silent.is_empty()).then(|| {
+        let (id, silent) = (replica.id, silent.join(", "));
+        let message = format!("replica {id} answers, but does not reach replica {silent}");
+        Alarm {
+            advice: format!(
+                "Look at the network from {} to there, and at the addresses and certificates of \
+                 the replicas. Its log has the cause",
+                replica.address
+            ),
+            ..of_replica(id, AlarmKind::ReplicaUnreachable, message)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::monitor::alarms::texts;
+    use crate::raft::status::Role;
+
+    fn healthy(id: u64) -> ReplicaStatus {
+        ReplicaStatus {
+            id,
+            reachable: true,
+            caught_up: true,
+            disk_free_bytes: Some(10 << 30),
+            ..ReplicaStatus::default()
+        }
+    }
+
+    fn alarms_with(leader_id: u64, replicas: &[ReplicaStatus]) -> Vec<String> {
+        let consensus = ConsensusStatus {
+            id: 1,
+            role: Role::Follower,
+            term: 2,
+            leader_id,
+            followers: Vec::new(),
+            stuck_followers: Vec::new(),
+            contradicted_by: None,
+            leads_up_to_date: false,
+            commit: 9,
+            applied: 9,
+            snapshot_index: 1,
+            snapshot_bytes: 0,
+            snapshot_time: None,
+            caught_up: true,
+            members: Default::default(),
+            dropped_messages: 0,
+            halted: None,
+            is_stuck: false,
+            was_stalled: false,
+            removed: false,
+            fatal: None,
+        };
+        texts(alarms(&consensus, replicas, 0))
+    }
+
+    #[test]
+    fn failing_or_full_disk_raises_an_alarm() {
+        assert_eq!(alarms_with(2, &[healthy(1), healthy(2)]), [""; 0]);
+        let halted = ReplicaStatus {
+            halted: "cannot write a round".to_owned(),
+            ..healthy(2)
+        };
+        let found = alarms_with(3, &[healthy(1), halted]);
+        assert_eq!(found, ["replica 2 is halted: cannot write a round"]);
+        let short = |free, snapshot_bytes| ReplicaStatus {
+            disk_free_bytes: free,
+            snapshot_bytes,
+            ..healthy(2)
+        };
+        for (free, snapshot) in [(Some(63 << 20), 0), (Some(199 << 20), 100 << 20)] {
+            let found = alarms_with(2, &[short(free, snapshot)]);
+            let left = format!("{} MiB left", free.unwrap_or_default() >> 20);
+            assert!(found.len() == 1 && found[0].contains(&left), "{found:?}");
+        }
+        let enough = [short(None, 0), short(Some(64 << 20), 0)];
+        assert_eq!(alarms_with(2, &enough), [""; 0]);
+    }
+
+    #[test]
+    fn follower_without_progress_raises_an_alarm() {
+        let leader = ReplicaStatus {
+            stuck_followers: vec![3],
+            ..healthy(2)
+        };
+        let found = alarms_with(2, &[healthy(1), leader, healthy(3)]);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].starts_with("replica 3 makes no progress"));
+    }
+
+    #[test]
+    fn leader_known_only_to_other_replicas_is_named() {
+        let leader = ReplicaStatus {
+            role: ReplicaRole::Leader.into(),
+            ..healthy(2)
+        };
+        let found = alarms_with(0, &[healthy(1), leader]);
+        let alarm = "replica 1 has no connection to the leader, replica 2. Look at the network \
+                     between them";
+        assert_eq!(found, [alarm]);
+        let found = alarms_with(0, &[healthy(1), healthy(2)]).concat();
+        assert!(found.contains("replica 1 has no leader"), "{found}");
+    }
+
+    #[test]
+    fn replica_that_does_not_reach_the_others_is_named() {
+        let replica = |id, unanswered_by: &[u64]| ReplicaStatus {
+            unanswered_by: unanswered_by.to_vec(),
+            address: format!("registry-{id}:7070"),
+            ..healthy(id)
+        };
+        let found = alarms_with(2, &[replica(1, &[]), replica(2, &[]), replica(3, &[1, 2])]);
+        let alarm = "replica 3 answers, but does not reach replica 1, 2. Look at the network from \
+                     registry-3:7070 to there, and at the addresses and certificates of the replicas. \
+                     Its log has the cause";
+        assert_eq!(found, [alarm]);
+        let dead = ReplicaStatus {
+            error: "replica 3 cannot be reached".to_owned(),
+            ..ReplicaStatus::default()
+        };
+        let found = alarms_with(2, &[replica(1, &[3]), replica(2, &[3]), dead]);
+        assert_eq!(found, ["replica 3 cannot be reached"]);
+    }
+
+    #[test]
+    fn alarm_before_a_replica_has_no_connections_left() {
+        let with = |connections| ReplicaStatus {
+            connections,
+            connections_max: 1_000,
+            ..healthy(2)
+        };
+        assert_eq!(alarms_with(2, &[with(900)]), [""; 0]);
+        let found = alarms_with(2, &[with(901)]).concat();
+        assert!(
+            found.contains("replica 2 has 901 of at most 1000 connections"),
+            "{found}"
+        );
+        let few = ReplicaStatus {
+            connections_max: 48,
+            ..with(40)
+        };
+        assert_eq!(alarms_with(2, &[few]), [""; 0], "five sixths");
+    }
+}

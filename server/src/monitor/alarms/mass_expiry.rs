@@ -1,0 +1,75 @@
+//! Reports active mass-expiry protection to operators.
+
+use trimtab_proto::duration;
+use trimtab_proto::v1::{Alarm, AlarmKind, MassExpiry, ReplicaStatus};
+use trimtab_registry::name::{ServiceName, Zone};
+
+use super::{alarm, command, since};
+use crate::convert;
+use crate::instances::lease::mass_expiry_guard;
+use crate::monitor::Monitor;
+
+/// Maximum number of entries per replica. A network failure can affect many services and zones.
+const TOLD_MAX: usize = 100;
+
+/// Maximum number of alarms with full text.
+const IN_WORDS_MAX: usize = 10;
+
+/// Removals that this replica delays, largest first.
+pub(crate) fn own(monitor: &Monitor) -> Vec<MassExpiry> {
+    let mass_expiries = monitor.instances.lessor.mass_expiries();
+    mass_expiries.iter().take(TOLD_MAX).map(message).collect()
+}
+
+/// Removals that this replica delays in these services.
+pub(crate) fn own_of(monitor: &Monitor, services: &[ServiceName]) -> Vec<MassExpiry> {
+    let mass_expiries = monitor.instances.lessor.mass_expiries();
+    let asked = mass_expiries
+        .iter()
+        .filter(|mass_expiry| services.contains(&mass_expiry.service));
+    asked.take(TOLD_MAX).map(message).collect()
+}
+
+/// Converts the state of mass-expiry protection.
+fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
+    MassExpiry {
+        service: mass_expiry.service.to_string(),
+        zone: mass_expiry.zone().map(Zone::to_string).unwrap_or_default(),
+        via_replica: mass_expiry.via_replica().unwrap_or_default(),
+        delayed: u32::try_from(mass_expiry.delayed).unwrap_or(u32::MAX),
+        suspect: mass_expiry.silent,
+        leases: mass_expiry.leases,
+        age: Some(convert::duration(mass_expiry.age)),
+        ends_in: Some(convert::duration(mass_expiry.ends_in)),
+        reason: mass_expiry.reason(),
+    }
+}
+
+/// The alarm in a response about the service.
+pub(super) fn of_service(mass_expiry: &MassExpiry, now_ms: u64) -> Alarm {
+    let age = mass_expiry.age.as_ref().and_then(duration::parse);
+    Alarm {
+        service: mass_expiry.service.clone(),
+        since: age.and_then(|age| since(now_ms, age)),
+        ..alarm(AlarmKind::MassExpiry, &mass_expiry.reason)
+    }
+}
+
+/// Alarms about delayed removals of all replicas.
+pub(super) fn of_replicas(replicas: &[ReplicaStatus], now_ms: u64) -> Vec<Alarm> {
+    let mass_expiries = || replicas.iter().flat_map(|replica| &replica.mass_expiries);
+    let named = mass_expiries().take(IN_WORDS_MAX).map(|mass_expiry| Alarm {
+        message: format!("service {}: {}", mass_expiry.service, mass_expiry.reason),
+        ..of_service(mass_expiry, now_ms)
+    });
+    let mut alarms: Vec<Alarm> = named.collect();
+    let more = mass_expiries().count() - alarms.len();
+    if more > 0 {
+        let message = format!("removals are delayed for {more} more groups of instances");
+        alarms.push(Alarm {
+            action: command("trimtab cluster status --output json"),
+            ..alarm(AlarmKind::MassExpiry, message)
+        });
+    }
+    alarms
+}

@@ -1,0 +1,77 @@
+//! Alarms about replicas and instances of another cluster that are connected to this replica.
+
+use trimtab_proto::v1::{Alarm, AlarmKind};
+
+use super::of_replica;
+use crate::monitor::Monitor;
+use crate::raft::other_clusters::{OtherMember, OtherPeer, OtherRequest, is_in_use};
+
+/// The alarm for the strongest evidence of another cluster.
+pub(super) fn alarm(monitor: &Monitor) -> Option<Alarm> {
+    let (own, others) = (monitor.cluster.id, &monitor.cluster.other_clusters);
+    if let Some(member) = others.recent_member() {
+        return Some(of_member(own, &member));
+    }
+    if let Some(peer) = others.peer() {
+        return Some(of_peer(own, monitor.cluster.raft.cluster_id(), &peer));
+    }
+    let request = others.recent_request()?;
+    (!is_in_use(&monitor.cluster.raft.registry())).then(|| of_request(own, &request))
+}
+
+/// A member of another cluster sends Raft messages to replica `own`. It has no action, because the
+/// operator must choose a cluster.
+pub(crate) fn of_member(own: u64, member: &OtherMember) -> Alarm {
+    let OtherMember {
+        id,
+        cluster_id,
+        address,
+        receiver,
+    } = member;
+    let message = format!(
+        "replica {own} is a member of two clusters: replica {id} at {address} knows it as replica \
+         {receiver} of cluster {cluster_id:016x}"
+    );
+    Alarm {
+        advice: format!(
+            "To stay in this cluster: `trimtab cluster remove {receiver} --endpoints {address}`. \
+             To return to the other one: stop replica {own}, move its data directory away, start \
+             it again, and run `trimtab cluster readmit {receiver} --endpoints {address}`"
+        ),
+        ..of_replica(own, AlarmKind::OtherCluster, message)
+    }
+}
+
+/// A configured peer of replica `own` belongs to another cluster.
+pub(crate) fn of_peer(own: u64, own_cluster: u64, peer: &OtherPeer) -> Alarm {
+    let OtherPeer {
+        address,
+        cluster_id,
+    } = peer;
+    let message = format!(
+        "replica {own} and its configured peer at {address} belong to different clusters, \
+         {own_cluster:016x} and {cluster_id:016x}, so they serve different routes. Each `snapshot \
+         restore` creates a cluster of its own"
+    );
+    Alarm {
+        advice: format!(
+            "Keep one cluster. Stop the replicas of the other, start them with empty data \
+             directories, and add them with `trimtab cluster add`. If {address} is no peer any more, take it out of the settings of replica {own}"
+        ),
+        ..of_replica(own, AlarmKind::OtherCluster, message)
+    }
+}
+
+fn of_request(own: u64, request: &OtherRequest) -> Alarm {
+    let OtherRequest { cluster_id, client } = request;
+    let message = format!(
+        "an instance of another cluster, {cluster_id:016x}, sends requests to replica {own}: {client}"
+    );
+    Alarm {
+        advice: format!(
+            "If that cluster still runs, replica {own} may belong there: stop it, move its data \
+             directory away, and start it with --join and the address of a running member"
+        ),
+        ..of_replica(own, AlarmKind::OtherCluster, message)
+    }
+}

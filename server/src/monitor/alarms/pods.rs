@@ -1,0 +1,126 @@
+//! Alarms about what Kubernetes does beside the weights (pure).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_proto::pod_metadata::{BYPASS_KEY, TEMPLATE_KEY};
+use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::printable::quoted;
+use trimtab_registry::view::ServiceView;
+
+use super::{alarm, command};
+use crate::callers::views::fallback::{Coverage, Level};
+use crate::monitor::stored_state::StoredState;
+
+/// Adds the alarms of a service of a source, and corrects the others.
+pub(super) fn adjust(
+    alarms: &mut Vec<Alarm>,
+    view: &ServiceView,
+    load: &ServiceLoad,
+    stored: &StoredState,
+) {
+    // A gateway stays a caller of a service that was deleted.
+    let is_deleted = view.instances.is_empty() && load.groups.values().all(|load| load.calls == 0);
+    for raised in alarms.iter_mut() {
+        match raised.kind() {
+            AlarmKind::ServiceDown if is_deleted => *raised = without_pods(view),
+            AlarmKind::CallsFail if stored.updated_groups.contains(&raised.group) => {
+                advise_undo(raised, view)
+            }
+            AlarmKind::GroupDown => advise_revert(raised, view),
+            _ => {}
+        }
+    }
+    alarms.extend(bypass(view));
+    alarms.extend(rolling_updates(view));
+}
+
+fn without_pods(view: &ServiceView) -> Alarm {
+    let service = &view.service;
+    Alarm {
+        advice: "Start its Pods. If it was deleted".to_owned(),
+        action: command(format!("trimtab forget {service}")),
+        ..alarm(
+            AlarmKind::ServiceEmpty,
+            format!("{service} has no Pods, and no caller reports a call. Each call would fail"),
+        )
+    }
+}
+
+/// A group that has never had weight takes the calls if no other group is ready. If Argo has
+/// started it, it is the newest commit. A switch would make that final without a verdict.
+fn advise_revert(raised: &mut Alarm, view: &ServiceView) {
+    let coverage = Coverage::of(view);
+    let fallbacks =
+        (coverage.groups.iter()).filter(|group| coverage.level == Level::Dark && group.weight > 0);
+    let of_argo = fallbacks.flat_map(|group| &group.members).find_map(|pod| {
+        let origin = pod.origin()?;
+        (origin.workload.as_str().starts_with("rollout/")).then_some((pod.group(), origin))
+    });
+    if let Some((group, origin)) = of_argo {
+        raised.message += &format!(". No rollout has judged {group}");
+        raised.advice = format!("Revert the last commit of {origin}");
+        raised.action = None;
+    }
+}
+
+/// A rollback cannot return to Pods that Kubernetes has replaced.
+fn advise_undo(raised: &mut Alarm, view: &ServiceView) {
+    let of_group = view
+        .instances
+        .iter()
+        .filter(|instance| instance.group().as_str() == raised.group);
+    if let Some(origin) = of_group
+        .max_by_key(|instance| instance.lease)
+        .and_then(|newest| newest.origin())
+    {
+        raised.advice = format!(
+            "Kubernetes has replaced the Pods of {}, which was not judged. If that is the cause",
+            raised.group
+        );
+        raised.action = command(format!(
+            "kubectl rollout undo {} --namespace {}",
+            origin.workload, origin.from.namespace
+        ));
+    }
+}
+
+fn bypass(view: &ServiceView) -> Option<Alarm> {
+    let message = view.instances.iter().find_map(|instance| {
+        let (from, name) = (&instance.origin()?.from, quoted(instance.metadata().get(BYPASS_KEY)?));
+        Some(format!("the Service {name} in {from} selects Pods of several groups. Its calls ignore the weights, and also reach a dark or rolled-back release"))
+    })?;
+    Some(Alarm {
+        advice: "Point it at the gateway, or select only one group. If that is intended, give it the annotation trimtab/allow-bypass=true".to_owned(),
+        ..alarm(AlarmKind::WeightsBypassed, message)
+    })
+}
+
+fn rolling_updates(view: &ServiceView) -> impl Iterator<Item = Alarm> {
+    let mut templates = BTreeMap::<_, BTreeSet<String>>::new();
+    for instance in view
+        .instances
+        .iter()
+        .filter(|instance| view.route.weights.get(instance.group()) > 0)
+    {
+        if let (Some(origin), Some(template)) =
+            (instance.origin(), instance.metadata().get(TEMPLATE_KEY))
+        {
+            templates
+                .entry((instance.group(), origin))
+                .or_default()
+                .insert(template.to_owned());
+        }
+    }
+    templates
+        .into_iter()
+        .filter(|(_, templates)| templates.len() > 1)
+        .map(|((group, origin), _)| Alarm {
+            group: group.to_string(),
+            advice: "To have a release judged, give it its own group".to_owned(),
+            ..alarm(
+                AlarmKind::RollingUpdate,
+                format!("not judged: Kubernetes replaces the Pods of group {group} ({origin})"),
+            )
+        })
+}

@@ -1,0 +1,176 @@
+//! Alarms that a replica raises about itself.
+
+use std::time::{Duration, Instant};
+
+use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::printable::quoted;
+
+use super::{alarm, certificates, command, of_replica, other_clusters};
+use crate::cluster::size_quota::QUOTA_BYTES;
+use crate::monitor::Monitor;
+use crate::net::admission::pressure_level::MemoryPressure;
+use crate::raft::status::ConsensusStatus;
+
+/// Part of the size quota, in percent, from which there is an alarm.
+const QUOTA_ALARM_PERCENT: u64 = 80;
+
+/// A round of Raft that takes this long raises an alarm.
+const BLOCKED_ALARM: Duration = Duration::from_secs(2);
+
+/// The alarms that do not follow from the `ReplicaStatus`. Other replicas receive them with it.
+pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
+    let diverged = diverged(&monitor.cluster.raft.status().borrow());
+    let alarms = diverged.into_iter().chain(other_clusters::alarm(monitor));
+    let alarms = alarms
+        .chain(overloaded(monitor))
+        .chain(disk_slow(monitor))
+        .chain(bridge_fails(monitor))
+        .chain(webhook_fails(monitor))
+        .chain(tasks_fail(monitor));
+    alarms.chain(certificates::of_own_files(monitor)).collect()
+}
+
+/// The alarms that concern all services, for responses about services.
+pub(in crate::monitor) fn for_services(monitor: &Monitor, possibly_stale: bool) -> Vec<Alarm> {
+    let consensus = monitor.cluster.raft.status().borrow().clone();
+    let alarms = [
+        possibly_stale.then(|| stale(monitor.cluster.id)),
+        diverged(&consensus),
+        other_clusters::alarm(monitor),
+        overloaded(monitor),
+        disk_slow(monitor),
+        near_quota(consensus.snapshot_bytes),
+    ];
+    alarms
+        .into_iter()
+        .flatten()
+        .chain(tasks_fail(monitor))
+        .collect()
+}
+
+fn stale(id: u64) -> Alarm {
+    let message = format!(
+        "replica {id} has no leader: no changes are possible, and this may be old. Calls continue"
+    );
+    Alarm {
+        advice: "To see which replicas are down".to_owned(),
+        action: command("trimtab cluster status"),
+        ..of_replica(id, AlarmKind::NoLeader, message)
+    }
+}
+
+fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
+    let (id, other) = (consensus.id, consensus.contradicted_by?);
+    let message = format!(
+        "replicas {id} and {other} have different committed entries, so they may serve different \
+         routes"
+    );
+    let advice = "Delete no data directory: one of them may have the only copy of some changes. \
+                  The replica that differs from the majority stops, and its log has the next steps";
+    Some(Alarm {
+        advice: advice.to_owned(),
+        ..alarm(AlarmKind::LogsDiverged, message)
+    })
+}
+
+fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
+    let (id, handle) = (monitor.cluster.id, &monitor.cluster.raft);
+    let blocked = handle.since_last_round();
+    // The Raft thread also makes no rounds after an error, and while the whole process is paused.
+    let has_other_cause =
+        || handle.status().borrow().fatal.is_some() || monitor.instances.lessor.was_paused();
+    let mut message = if blocked >= BLOCKED_ALARM && !has_other_cause() {
+        format!("replica {id} has waited for its disk for {blocked:.0?}")
+    } else {
+        let took = handle.sync_times().slowness(Instant::now())?;
+        format!("the disk of replica {id} is slow: syncs took up to {took:.1?} in the last minute")
+    };
+    if !handle.can_serve() {
+        message += ". It sends its clients to the other replicas";
+    }
+    Some(Alarm {
+        advice: "Look at the volume with its data directory".to_owned(),
+        ..of_replica(id, AlarmKind::ReplicaDisk, message)
+    })
+}
+
+fn bridge_fails(monitor: &Monitor) -> Option<Alarm> {
+    let (id, error) = (
+        monitor.cluster.id,
+        monitor.instances.eureka_bridge.lock().error.clone()?,
+    );
+    let message = format!("replica {id} cannot use the old Eureka at {error}");
+    Some(Alarm {
+        advice: "Repair it, or remove --eureka-bridge if all applications have moved".to_owned(),
+        ..of_replica(id, AlarmKind::EurekaBridgeFails, message)
+    })
+}
+
+fn webhook_fails(monitor: &Monitor) -> Option<Alarm> {
+    let (id, error) = (monitor.cluster.id, monitor.webhook.as_ref()?.failure()?);
+    let message = format!("replica {id} cannot deliver events to the webhook: {error}");
+    Some(Alarm {
+        advice: "Repair the receiver or the settings, and send a test event".to_owned(),
+        action: command("trimtab cluster test-webhook"),
+        ..of_replica(id, AlarmKind::WebhookFails, message)
+    })
+}
+
+fn tasks_fail(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
+    let id = monitor.cluster.id;
+    monitor
+        .task_failures
+        .recent()
+        .into_iter()
+        .map(move |(task, panic)| {
+            let message = format!(
+                "the task {task} of replica {id} has panicked, and was restarted: {}",
+                quoted(&panic)
+            );
+            Alarm {
+                advice: "Please report this, with the log of that replica".to_owned(),
+                ..of_replica(id, AlarmKind::TaskFails, message)
+            }
+        })
+}
+
+fn overloaded(monitor: &Monitor) -> Option<Alarm> {
+    let id = monitor.cluster.id;
+    (*monitor.net.admission.pressure.borrow() >= MemoryPressure::High).then(|| {
+        let message = format!("replica {id} is near its memory limit, and refuses new callers");
+        Alarm {
+            advice: "Give it more memory, or add replicas. To see its clients".to_owned(),
+            action: command("trimtab auth callers"),
+            ..of_replica(id, AlarmKind::Overloaded, message)
+        }
+    })
+}
+
+/// An alarm if a snapshot of this size is near the quota.
+pub(super) fn near_quota(snapshot_bytes: u64) -> Option<Alarm> {
+    let percent = snapshot_bytes * 100 / QUOTA_BYTES;
+    (percent >= QUOTA_ALARM_PERCENT).then(|| {
+        let message = format!(
+            "the registry uses {percent}% of its quota of {} MiB; from 100% on it refuses new \
+             services and groups",
+            QUOTA_BYTES >> 20
+        );
+        Alarm {
+            advice: "Remove unused services".to_owned(),
+            action: command("trimtab forget --unused 30d"),
+            ..alarm(AlarmKind::SizeQuota, message)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_alarm_comes_at_80_percent() {
+        assert_eq!(near_quota(QUOTA_BYTES / 100 * 79), None);
+        let raised = near_quota(QUOTA_BYTES / 100 * 81).expect("an alarm");
+        assert_eq!(raised.action, command("trimtab forget --unused 30d"));
+    }
+}

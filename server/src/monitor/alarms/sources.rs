@@ -1,0 +1,158 @@
+//! Alarms about sources that are silent, and routes that were guessed for them (pure).
+
+use std::time::Duration;
+
+use trimtab_proto::v1::alarm::Action;
+use trimtab_proto::v1::{Alarm, AlarmKind, SilentNamespace, SourceStatus};
+use trimtab_registry::printable::quoted;
+use trimtab_registry::view::ServiceView;
+
+use super::{alarm, command, group_ref, since};
+
+/// Longer than a restart of a sync, or of an apiserver.
+const SILENT_AFTER: Duration = Duration::from_secs(30);
+
+pub(in crate::monitor) fn is_silent(source: &SourceStatus) -> bool {
+    silent(source, 0).next().is_some()
+}
+
+/// The alarms of a source and of its namespaces.
+pub(in crate::monitor) fn silent(
+    source: &SourceStatus,
+    now_ms: u64,
+) -> impl Iterator<Item = Alarm> {
+    let of_namespaces = source
+        .silent_namespaces
+        .iter()
+        .filter_map(move |namespace| of_namespace(&source.name, namespace, now_ms));
+    of_source(source, now_ms).into_iter().chain(of_namespaces)
+}
+
+fn of_namespace(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Option<Alarm> {
+    let SilentNamespace {
+        name,
+        instances,
+        problem,
+        ..
+    } = namespace;
+    let time = namespace.silent_for();
+    let (cause, advice) = match time {
+        Some(time) if time < SILENT_AFTER => return None,
+        Some(_) => (
+            format!("cannot read namespace {name}: {}", quoted(problem)),
+            "Restore the rights of the sync. If the namespace is gone, take it off sync.namespaces, and",
+        ),
+        None => (
+            format!("does not watch namespace {name}"),
+            "Add it to sync.namespaces. If its Pods are gone",
+        ),
+    };
+    let message = format!(
+        "source {source} {cause}. Its {instances} instances stay as they were, and new ones get no calls"
+    );
+    Some(Alarm {
+        advice: advice.to_owned(),
+        action: command(format!("trimtab source remove {source}/{name}")),
+        since: time.and_then(|time| since(now_ms, time)),
+        ..alarm(AlarmKind::SourceSilent, message)
+    })
+}
+
+fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
+    let time = source.silent_for().filter(|time| *time >= SILENT_AFTER)?;
+    let SourceStatus {
+        name, instances, ..
+    } = source;
+    let effect = format!(
+        "Its {instances} instances stay as they were, also those that have ended, and new ones get no calls"
+    );
+    let seconds = time.as_secs();
+    let alarm = match source.problem.as_str() {
+        "" => Alarm {
+            advice: "Start its sync. If the source is gone for good".to_owned(),
+            action: command(format!("trimtab source remove {name}")),
+            ..alarm(
+                AlarmKind::SourceSilent,
+                format!("source {name} has been silent for {seconds} s. {effect}"),
+            )
+        },
+        problem => Alarm {
+            advice: "For the whole reason".to_owned(),
+            action: command("trimtab source list"),
+            ..alarm(
+                AlarmKind::SourceSilent,
+                format!(
+                    "source {name} has not known its instances for {seconds} s: {}. {effect}",
+                    quoted(problem)
+                ),
+            )
+        },
+    };
+    Some(Alarm {
+        since: since(now_ms, time),
+        ..alarm
+    })
+}
+
+/// The alarms of the silent sources that have instances in a view.
+pub(in crate::monitor) fn of_service(
+    view: &ServiceView,
+    sources: &[SourceStatus],
+    now_ms: u64,
+) -> Vec<Alarm> {
+    let mut alarms = Vec::new();
+    for source in sources {
+        let origins = || {
+            view.instances
+                .iter()
+                .filter_map(|instance| instance.origin())
+                .filter(|origin| origin.from.source.as_str() == source.name)
+        };
+        alarms.extend(origins().next().and_then(|_| of_source(source, now_ms)));
+        let namespaces = source.silent_namespaces.iter().filter(|namespace| {
+            origins().any(|origin| origin.from.namespace.as_str() == namespace.name)
+        });
+        alarms.extend(
+            namespaces.filter_map(|namespace| of_namespace(&source.name, namespace, now_ms)),
+        );
+    }
+    alarms
+}
+
+pub(super) fn guessed_route(view: &ServiceView) -> Option<Alarm> {
+    let group = view.route.weights.only()?;
+    let message = format!(
+        "the route is a guess: several groups appeared at once, and {group} got all calls because it has the oldest ready instance"
+    );
+    Some(Alarm {
+        group: group.to_string(),
+        advice: format!("Switch to the group that should get the calls. If that is {group}"),
+        action: Some(Action::Switch(group_ref(&view.service, group))),
+        ..alarm(AlarmKind::RouteGuessed, message)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::convert;
+
+    #[test]
+    fn alarm_begins_after_30_seconds_and_has_the_problem() {
+        let text = |seconds, problem: &str| {
+            let source = SourceStatus {
+                name: "prod".into(),
+                instances: 4,
+                silent_for: Some(convert::duration(Duration::from_secs(seconds))),
+                problem: problem.into(),
+                ..SourceStatus::default()
+            };
+            of_source(&source, 100_000).map(|alarm| alarm.to_string())
+        };
+        assert_eq!(text(29, "forbidden"), None);
+        let gone = text(30, "").expect("an alarm");
+        assert!(gone.ends_with("trimtab source remove prod"), "{gone}");
+        let blind = text(30, "forbidden").expect("an alarm");
+        assert!(blind.contains("for 30 s: \"forbidden\""), "{blind}");
+    }
+}

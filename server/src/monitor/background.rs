@@ -1,0 +1,184 @@
+//! What a replica records in the background: the last description of all services, the times of
+//! alarms, and the calls of the last hour. The console and the metrics share it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Status;
+use tracing::warn;
+use trimtab_load::history::History;
+use trimtab_proto::internal::v1::TablePeriod;
+use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse, LoadHistory, TimelineKind};
+use trimtab_registry::name::ServiceName;
+use trimtab_tls::credentials;
+
+use crate::monitor::Monitor;
+use crate::monitor::alarm_tracker::{AlarmTracker, Change};
+use crate::monitor::alarms::certificates;
+use crate::monitor::cluster_status::own_status;
+use crate::monitor::overview::RegistryStatus;
+use crate::wall_clock;
+
+/// The minimum time between two gatherings of the status without a viewer, and the time for each
+/// service.
+const IDLE_PACE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(2));
+
+/// The same with viewers. The pause grows with the work, so that writes still get time.
+const VIEWED_PACE: (Duration, Duration) = (Duration::from_millis(150), Duration::from_micros(400));
+
+/// How often alarms about certificates are logged.
+const LOG_ALARMS_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Half of the shortest period of the history.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Recorded {
+    status: ArcSwapOption<RegistryStatus>,
+    /// Held while the status is gathered, so that viewers share that work.
+    gathering: tokio::sync::Mutex<()>,
+    alarms: Mutex<AlarmTracker>,
+    load: Mutex<History>,
+}
+
+impl Monitor {
+    /// Keeps the last status recent, until it is cancelled.
+    pub(crate) async fn monitor_services(self: Arc<Self>) {
+        self.cluster
+            .raft
+            .wait_for_health(|health| health.has_caught_up)
+            .await;
+        self.timeline.start();
+        loop {
+            // An error means that the replica is stopping.
+            let Ok(status) = self.status_at_pace(IDLE_PACE).await else {
+                return;
+            };
+            let next = next_status(&status, IDLE_PACE);
+            drop(status);
+            sleep_until(next).await;
+        }
+    }
+
+    /// Records the calls of all callers, until it is cancelled.
+    pub(crate) async fn record_load(self: Arc<Self>) {
+        loop {
+            let now_ms = wall_clock::now_ms();
+            let mut poll = self
+                .callers
+                .poll_load(None, TablePeriod::Unspecified, LOAD_TIMEOUT)
+                .await;
+            poll.forget_idle_replicas(|replica| self.callers.poller.was_serving(replica));
+            let period = {
+                let mut history = self.recorded.load.lock();
+                history.add(now_ms, &poll);
+                history.period()
+            };
+            sleep(period).await;
+        }
+    }
+
+    /// Logs the alarms about certificates of this replica and its clients.
+    pub(super) async fn log_certificate_alarms(self: Arc<Self>) {
+        loop {
+            let status = own_status(&self).await;
+            let of_clients = certificates::of_replicas(&[status], credentials::now());
+            for alarm in certificates::of_own_files(&self)
+                .into_iter()
+                .chain(of_clients)
+            {
+                warn!("{alarm}");
+            }
+            sleep(LOG_ALARMS_INTERVAL).await;
+        }
+    }
+
+    /// The last status. `None` before the replica has caught up.
+    pub(crate) fn last_status(&self) -> Option<Arc<RegistryStatus>> {
+        self.recorded.status.load_full()
+    }
+
+    /// A status that is as new as the number of services allows.
+    pub(crate) async fn recent_status(&self) -> Result<Arc<RegistryStatus>, Status> {
+        self.status_at_pace(VIEWED_PACE).await
+    }
+
+    /// A status that began after this call. Requests that wait at the same time share it.
+    pub(crate) async fn new_status(&self) -> Result<Arc<RegistryStatus>, Status> {
+        self.status_at_pace((Duration::ZERO, Duration::ZERO)).await
+    }
+
+    async fn status_at_pace(
+        &self,
+        pace: (Duration, Duration),
+    ) -> Result<Arc<RegistryStatus>, Status> {
+        let asked = Instant::now();
+        let _gathering = self.recorded.gathering.lock().await;
+        if let Some(last) = self.last_status()
+            && asked < next_status(&last, pace)
+        {
+            return Ok(last);
+        }
+        let mut status = self.gather_status().await?;
+        let mut tracker = self.recorded.alarms.lock();
+        let alarms = status.services.iter().flat_map(|service| &service.alarms);
+        for (change, alarm) in tracker.update(status.at_ms, alarms) {
+            let kind = match change {
+                Change::Found => continue,
+                Change::Began => TimelineKind::AlarmBegan,
+                Change::Ended => TimelineKind::AlarmEnded,
+            };
+            if let Ok(service) = ServiceName::parse(&alarm.service) {
+                (self.timeline).add_alarm(&service, status.at_ms, kind, &alarm.message);
+            }
+        }
+        for service in &mut status.services {
+            tracker.add_start_times(&mut service.alarms);
+        }
+        self.publish_failing(&status);
+        let status = Arc::new(status);
+        self.recorded.status.store(Some(Arc::clone(&status)));
+        Ok(status)
+    }
+
+    /// Makes Envoys report the methods of the services whose calls fail, so that `status` can name
+    /// them.
+    fn publish_failing(&self, status: &RegistryStatus) {
+        use AlarmKind::{CallsFail, InstanceFails, ReleaseFails};
+        let is_about_calls =
+            |alarm: &Alarm| matches!(alarm.kind(), CallsFail | ReleaseFails | InstanceFails);
+        let services = status.services.iter();
+        let failing = services.filter(|service| service.alarms.iter().any(is_about_calls));
+        let failing = Arc::new(
+            failing
+                .flat_map(|service| ServiceName::parse(&service.service))
+                .collect(),
+        );
+        (self.failing).send_if_modified(|known| std::mem::replace(known, failing) != *known);
+    }
+
+    /// Sets `since` of the alarms whose start this replica has seen.
+    pub(crate) fn add_alarm_times(&self, service: &mut DescribeResponse) {
+        self.recorded
+            .alarms
+            .lock()
+            .add_start_times(&mut service.alarms);
+    }
+
+    /// The calls to all services in the last hour.
+    pub(crate) fn history_of_calls(&self) -> MutexGuard<'_, History> {
+        self.recorded.load.lock()
+    }
+
+    /// The calls to a service in the periods that end after `after_ms`.
+    pub(crate) fn load_history(&self, service: &ServiceName, after_ms: u64) -> LoadHistory {
+        self.recorded.load.lock().of(service.as_str(), after_ms)
+    }
+}
+
+fn next_status(last: &RegistryStatus, (minimum, per_service): (Duration, Duration)) -> Instant {
+    last.began + minimum.max(per_service * last.services.len() as u32)
+}

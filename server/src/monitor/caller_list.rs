@@ -1,0 +1,53 @@
+//! Lists the callers of one service, from all replicas.
+
+use tonic::Status;
+use trimtab_proto::v1::{CallerDetail, CallerList};
+use trimtab_registry::name::ServiceName;
+
+use crate::convert;
+use crate::monitor::Monitor;
+use crate::monitor::callers_behind::behind_for;
+
+const LISTED_MAX: usize = 1_000;
+
+impl Monitor {
+    pub(crate) async fn list_callers(&self, service: &ServiceName) -> Result<CallerList, Status> {
+        self.cluster.require_caught_up()?;
+        let route_revision = self.callers.applied_view(service)?.route_revision.0;
+        let services = std::slice::from_ref(service);
+        let collector = &self.callers.ack_collector;
+        let (cluster, dependencies) =
+            tokio::join!(collector.collect(services), collector.dependencies(service));
+        let changes = self.stored(service).await.changes;
+        let _describing = self.describing.lock().await;
+        let acks = cluster.acks(services, route_revision);
+        let named = (cluster.callers_of(service)).filter(|caller| !caller.caller_id.is_empty());
+        let mut named: Vec<_> = named.collect();
+        named.sort_by_key(|&caller| (caller.revision.min(route_revision), &caller.name));
+        let callers = named
+            .into_iter()
+            .take(LISTED_MAX)
+            .map(|caller| CallerDetail {
+                caller_id: caller.caller_id.clone(),
+                name: caller.name.clone(),
+                kind: caller.kind.clone(),
+                zone: caller.zone.clone(),
+                replica_id: caller.replica,
+                revision: caller.revision,
+                confirmed: caller.revision >= route_revision,
+                behind_for: behind_for(caller.revision, &changes).map(convert::duration),
+                refusal: caller.refusal.clone(),
+            });
+        Ok(CallerList {
+            callers: callers.collect(),
+            dependencies,
+            total: acks.callers as u32,
+            confirmed: acks.confirmed() as u32,
+            route_revision,
+            warnings: acks
+                .warnings()
+                .chain(acks.reasons_to_wait.clone())
+                .collect(),
+        })
+    }
+}

@@ -1,0 +1,101 @@
+//! The certificates of this replica, and those of clients that end soon.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use trimtab_proto::v1::{CertificateStatus, EndingCertificate, ReplicaStatus};
+
+use crate::monitor::Monitor;
+
+/// Maximum number of identities per replica. The certificates of a whole company can end on the
+/// same day.
+const IDENTITIES_MAX: usize = 1_000;
+
+/// The certificates of this replica and of its clients. `None`: it uses no TLS.
+pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
+    let tls = monitor.net.tls.as_deref()?;
+    let credentials = &tls.credentials;
+    let loaded = credentials.current();
+    let mut clients = Clients::new();
+    for client in monitor.net.connections.clients() {
+        let Some(certificate) = &client.certificate else {
+            continue;
+        };
+        let own = || (String::new(), certificate.not_after);
+        let served = client.served_certificate();
+        if let Some((served_by, ends)) = served.or_else(|| client.needs_certificate().then(own)) {
+            let identity = certificate.identity.to_string();
+            add_own(&mut clients, identity, ends, false, served_by);
+        }
+    }
+    for (identity, ended) in credentials.expired_clients() {
+        add_own(
+            &mut clients,
+            identity.to_string(),
+            ended,
+            true,
+            String::new(),
+        );
+    }
+    let mut ca_keys: Vec<u32> = loaded.ca_keys().map(crc32fast::hash).collect();
+    ca_keys.sort_unstable();
+    Some(CertificateStatus {
+        ca_keys,
+        ends: loaded.certificate().not_after,
+        ca_ends: loaded.ca_not_after(),
+        clients: clients.into_values().collect(),
+    })
+}
+
+/// The certificates of clients that end soon, summed over the replicas. The first end comes first.
+pub(super) fn ending_clients(replicas: &[ReplicaStatus]) -> Vec<EndingCertificate> {
+    let mut clients = Clients::new();
+    let statuses = replicas.iter().flat_map(|replica| &replica.certificates);
+    for client in statuses.flat_map(|status| &status.clients) {
+        add(&mut clients, client.clone());
+    }
+    let mut clients: Vec<EndingCertificate> = clients.into_values().collect();
+    clients.sort_by_key(|client| client.ends);
+    clients
+}
+
+/// Certificates by identity, by whether they are refused, and by whether instances serve them.
+type Clients = BTreeMap<(String, bool, bool), EndingCertificate>;
+
+fn key(client: &EndingCertificate) -> (String, bool, bool) {
+    (
+        client.identity.clone(),
+        client.refused,
+        !client.served_by.is_empty(),
+    )
+}
+
+/// Adds a connection of a client, or a refused client.
+fn add_own(clients: &mut Clients, identity: String, ends: u64, refused: bool, served_by: String) {
+    let client = EndingCertificate {
+        identity,
+        ends,
+        connections: 1,
+        refused,
+        served_by,
+    };
+    if clients.len() < IDENTITIES_MAX || clients.contains_key(&key(&client)) {
+        add(clients, client);
+    }
+}
+
+/// Of several certificates of an identity, the first end counts.
+fn add(clients: &mut Clients, client: EndingCertificate) {
+    match clients.entry(key(&client)) {
+        Entry::Occupied(mut known) => {
+            let known = known.get_mut();
+            known.connections = known.connections.saturating_add(client.connections);
+            if client.ends < known.ends {
+                (known.ends, known.served_by) = (client.ends, client.served_by);
+            }
+        }
+        Entry::Vacant(entry) => {
+            entry.insert(client);
+        }
+    }
+}

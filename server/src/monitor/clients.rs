@@ -1,0 +1,130 @@
+//! Lists the clients of all replicas.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::net::IpAddr;
+
+use futures_util::future::join_all;
+use trimtab_proto::internal::v1::{ListOwnClientsRequest, ListOwnClientsResponse};
+use trimtab_proto::v1::{ConnectedClient, ListClientsRequest, ListClientsResponse};
+
+use crate::auth::access::Subject;
+use crate::auth::client_connection::ClientConnection;
+use crate::monitor::Monitor;
+use crate::raft::transport::query::SHORT_TIMEOUT;
+
+/// Maximum number of clients of one replica.
+const CLIENTS_MAX: usize = 10_000;
+
+impl Monitor {
+    /// The clients of all replicas that answer.
+    pub(crate) async fn list_clients(&self, request: ListClientsRequest) -> ListClientsResponse {
+        of_all(self, request.plain_text_only).await
+    }
+}
+
+/// The clients of this replica. Connections of one client with the same use are added.
+pub(crate) fn own(monitor: &Monitor, plain_text_only: bool) -> ListOwnClientsResponse {
+    let connections = &monitor.net.connections;
+    let mut clients: BTreeMap<(String, Vec<String>), ConnectedClient> = BTreeMap::new();
+    let mut omitted = 0;
+    let connected = connections.clients().into_iter();
+    let connected = connected
+        .map(|client| message(&client))
+        .filter(|client| !client.uses.is_empty());
+    let past = connections.past_clients().into_iter().map(past);
+    for client in connected.chain(past) {
+        if plain_text_only && !client.is_plain_text {
+            continue;
+        }
+        let name = match client.identity.as_str() {
+            "" => client.address.clone(),
+            identity => identity.to_owned(),
+        };
+        let is_full = clients.len() >= CLIENTS_MAX;
+        match clients.entry((name, client.uses.clone())) {
+            Entry::Vacant(_) if is_full => omitted += 1,
+            Entry::Vacant(entry) => {
+                entry.insert(client);
+            }
+            Entry::Occupied(mut entry) => {
+                let known = entry.get_mut();
+                known.connections += client.connections;
+                known.certificate_ends = known.certificate_ends.min(client.certificate_ends);
+            }
+        }
+    }
+    let replica_id = monitor.cluster.id;
+    let clients = clients.into_values();
+    ListOwnClientsResponse {
+        clients: clients
+            .map(|client| ConnectedClient {
+                replica_id,
+                ..client
+            })
+            .collect(),
+        omitted,
+    }
+}
+
+fn message(client: &ClientConnection) -> ConnectedClient {
+    let certificate = client.certificate.as_ref();
+    ConnectedClient {
+        identity: client
+            .identity()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        address: client.address.ip().to_string(),
+        role: match &client.subject {
+            Subject::Role(role) => role.to_string(),
+            _ => String::new(),
+        },
+        uses: client.uses(),
+        certificate_ends: certificate.map_or(0, |certificate| certificate.not_after),
+        connections: 1,
+        is_plain_text: matches!(
+            client.subject,
+            Subject::PlainText | Subject::EurekaPlainText
+        ),
+        ..ConnectedClient::default()
+    }
+}
+
+/// A client without TLS that has disconnected.
+fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> ConnectedClient {
+    ConnectedClient {
+        address: address.to_string(),
+        uses,
+        is_plain_text: true,
+        disconnected_at,
+        ..ConnectedClient::default()
+    }
+}
+
+/// The clients of all replicas.
+pub(crate) async fn of_all(monitor: &Monitor, plain_text_only: bool) -> ListClientsResponse {
+    let others = monitor.cluster.peers.ids();
+    let asked = others.iter().map(|id| async move {
+        let request = ListOwnClientsRequest { plain_text_only };
+        let answer = monitor
+            .cluster
+            .peers
+            .ask(*id, SHORT_TIMEOUT, &request)
+            .await;
+        answer.map_err(|_| *id)
+    });
+    let mut all = ListClientsResponse::default();
+    let answers = join_all(asked).await.into_iter();
+    for answer in answers.chain([Ok(own(monitor, plain_text_only))]) {
+        match answer {
+            Ok(answer) => {
+                all.clients.extend(answer.clients);
+                all.omitted += answer.omitted;
+            }
+            Err(replica) => all.unreachable_replicas.push(replica),
+        }
+    }
+    all.clients
+        .sort_by(|a, b| (&a.identity, &a.address).cmp(&(&b.identity, &b.address)));
+    all
+}

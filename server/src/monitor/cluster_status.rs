@@ -1,0 +1,213 @@
+//! The status of this replica, and of all replicas.
+
+use std::net::SocketAddr;
+
+use futures_util::future::join_all;
+use trimtab_proto::internal::v1::ReplicaStatusRequest;
+use trimtab_proto::v1::{Alarm, GetReplicaIdResponse, ReplicaRole, ReplicaStatus, StatusResponse};
+
+use crate::convert;
+use crate::monitor::Monitor;
+use crate::monitor::alarms::cluster::{self, self_declared_leader};
+use crate::monitor::alarms::{self, mass_expiry, replica};
+use crate::monitor::certificates;
+use crate::monitor::sources;
+use crate::raft::status::{ConsensusStatus, Role};
+use crate::raft::transport::query::SHORT_TIMEOUT;
+use crate::wall_clock;
+
+impl Monitor {
+    /// Asks all replicas for their status.
+    pub(crate) async fn cluster_status(&self) -> StatusResponse {
+        let possibly_stale = self.cluster.possibly_stale();
+        let consensus = self.cluster.raft.status().borrow().clone();
+        let others = self.cluster.peers.ids();
+        let asked = others.iter().map(|id| async move {
+            let (mut status, alarms) = match self
+                .cluster
+                .peers
+                .ask(*id, SHORT_TIMEOUT, &ReplicaStatusRequest {})
+                .await
+            {
+                Ok(answer) => (answer.status.unwrap_or_default(), answer.alarms),
+                Err(error) => {
+                    let unreachable = ReplicaStatus {
+                        id: *id,
+                        error: match failure_of(self, *id) {
+                            Some(failure) => format!("{error}. Its last error: {failure}"),
+                            None => error.to_string(),
+                        },
+                        ..ReplicaStatus::default()
+                    };
+                    (unreachable, Vec::new())
+                }
+            };
+            if let Some(address) = self.cluster.peers.address(*id) {
+                status.address = address;
+            }
+            (status, alarms)
+        });
+        let (mut replicas, of_others): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
+        replicas.push(own_status(self).await);
+        let committed = replicas.iter().map(|replica| replica.commit_index).max();
+        for replica in &mut replicas {
+            replica.is_learner = consensus.members.is_learner(replica.id);
+            if replica.reachable {
+                replica.lag = committed.unwrap_or(0).saturating_sub(replica.applied_index);
+            }
+        }
+        replicas.sort_by_key(|replica| replica.id);
+        let mut alarms = alarms_of(self, &replicas);
+        alarms.extend(of_others.into_iter().flatten());
+        alarms::sort(&mut alarms);
+        let other_leader = self_declared_leader(&replicas);
+        let known_leader = consensus.leader().filter(|_| self.cluster.raft.can_serve());
+        let registry = self.cluster.raft.registry();
+        StatusResponse {
+            leader_id: known_leader.or(other_leader).unwrap_or_default(),
+            has_quorum: consensus.has_leader() || other_leader.is_some(),
+            alarms,
+            replicas,
+            answered_by: self.cluster.id,
+            possibly_stale,
+            cluster_version: registry.cluster_version(),
+            changes: registry
+                .cluster_changes()
+                .map(|change| convert::cluster_change(change))
+                .collect(),
+        }
+    }
+
+    /// Identifies this replica without asking another one.
+    pub(crate) fn get_replica_id(&self) -> GetReplicaIdResponse {
+        GetReplicaIdResponse {
+            cluster_id: self.cluster.raft.cluster_id(),
+            replica_id: self.cluster.id,
+            process_id: self.process_id,
+        }
+    }
+}
+
+/// The alarms that follow from the status of these replicas, and the local ones of this replica.
+pub(crate) fn alarms_of(monitor: &Monitor, replicas: &[ReplicaStatus]) -> Vec<Alarm> {
+    let consensus = monitor.cluster.raft.status().borrow().clone();
+    let mut alarms = cluster::alarms(&consensus, replicas, wall_clock::now_ms());
+    alarms.extend(replica::local(monitor));
+    alarms
+}
+
+/// The status of this replica.
+pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
+    let status = monitor.cluster.raft.status().borrow().clone();
+    let address = monitor.cluster.peers.own().contact.address.clone();
+    let counts = monitor.cluster.raft.read(|registry| {
+        let instances = registry.services().map(|service| service.instances().len());
+        (registry.services().len(), instances.sum::<usize>())
+    });
+    let (services, instances) = counts.await.unwrap_or_default();
+    let (leases, suspect) = monitor.instances.lessor.lock().counts();
+    let space = monitor.cluster.disk.measure().await;
+    let advertised = |listener: Option<SocketAddr>| {
+        listener.map(|listener| advertised_address(listener, &address))
+    };
+    let (xds_address, dns_address, http_address) = (
+        advertised(monitor.net.listeners.xds),
+        advertised(monitor.net.listeners.dns),
+        advertised(monitor.net.listeners.http),
+    );
+    ReplicaStatus {
+        id: status.id,
+        address,
+        reachable: true,
+        role: role(&status, monitor.cluster.raft.can_serve()).into(),
+        sources: sources::statuses(monitor, |_| true),
+        stuck_followers: status.stuck_followers,
+        term: status.term,
+        commit_index: status.commit,
+        applied_index: status.applied,
+        lag: status.commit.saturating_sub(status.applied),
+        snapshot_index: status.snapshot_index,
+        caught_up: status.caught_up,
+        services: services as u32,
+        instances: instances as u32,
+        callers: monitor.callers.connected.count() as u32,
+        keepalive_streams: monitor.instances.keepalives.stream_count() as u32,
+        uptime: Some(convert::duration(monitor.cluster.started.elapsed())),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        error: status.fatal.unwrap_or_default(),
+        halted: status.halted.unwrap_or_default(),
+        leases: leases as u64,
+        suspect: suspect as u64,
+        mass_expiries: mass_expiry::own(monitor),
+        snapshot_time: status.snapshot_time.map(Into::into),
+        snapshot_bytes: status.snapshot_bytes,
+        data_bytes: space.data_bytes,
+        disk_free_bytes: space.free_bytes,
+        is_learner: status.members.is_learner(status.id),
+        xds_address: xds_address.unwrap_or_default(),
+        dns_address: dns_address.unwrap_or_default(),
+        http_address: http_address.unwrap_or_default(),
+        connections: monitor.net.connections.count() as u64,
+        connections_max: monitor.net.limit.max() as u64,
+        unanswered_by: silent_members(monitor),
+        audit_problem: monitor.net.audit.problem().unwrap_or_default(),
+        certificates: certificates::status(monitor),
+        accepts_plain_text: monitor.net.accepts_plain_text,
+    }
+}
+
+/// The address that others use for a listener. For `0.0.0.0` it has the advertised host.
+fn advertised_address(listener: SocketAddr, advertised: &str) -> String {
+    match advertised.rsplit_once(':') {
+        Some((host, _)) if listener.ip().is_unspecified() => format!("{host}:{}", listener.port()),
+        _ => listener.to_string(),
+    }
+}
+
+fn role(status: &ConsensusStatus, can_serve: bool) -> ReplicaRole {
+    match status.role {
+        Role::Follower => ReplicaRole::Follower,
+        Role::Candidate => ReplicaRole::Candidate,
+        Role::Leader if can_serve => ReplicaRole::Leader,
+        // Its Raft thread has not noticed the next leader.
+        Role::Leader => ReplicaRole::Follower,
+    }
+}
+
+/// The error with which a member has stopped, unless it has run since.
+fn failure_of(monitor: &Monitor, id: u64) -> Option<String> {
+    let failure = monitor
+        .cluster
+        .peers
+        .table()
+        .borrow()
+        .get(&id)?
+        .failure
+        .clone();
+    failure.map(|failure| failure.error)
+}
+
+/// The members that have not answered a heartbeat for five seconds.
+fn silent_members(monitor: &Monitor) -> Vec<u64> {
+    const SILENT_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
+    let table = monitor.cluster.peers.table().borrow().clone();
+    let silent = table
+        .iter()
+        .filter(|(_, peer)| peer.answered_at.elapsed() >= SILENT_AFTER);
+    silent.map(|(id, _)| *id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listener_on_all_addresses_has_the_advertised_host() {
+        let named = |listener: &str| {
+            advertised_address(listener.parse().expect("an address"), "registry-1:7070")
+        };
+        assert_eq!(named("0.0.0.0:7080"), "registry-1:7080");
+        assert_eq!(named("[::]:7080"), "registry-1:7080");
+        assert_eq!(named("10.0.0.1:7080"), "10.0.0.1:7080");
+    }
+}

@@ -1,0 +1,222 @@
+//! Reads and lists rollouts, with the newest values of the leader's analysis.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tonic::Status;
+use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutCheckpointsRequest};
+use trimtab_proto::metrics_endpoint;
+use trimtab_proto::v1::get_rollout_request::Key;
+use trimtab_proto::v1::{
+    self, GetRolloutRequest, GetRolloutResponse, ListRolloutsRequest, ListRolloutsResponse,
+    RolloutState,
+};
+use trimtab_registry::limits::ENDED_ROLLOUTS_MAX;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::rejection::{Invalid, Rejection, RolloutRefusal};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::Rollout;
+use trimtab_registry::state::Registry;
+
+use crate::callers::connected::DNS;
+use crate::errors::{from_invalid, from_rejection};
+use crate::monitor::Monitor;
+use crate::monitor::describe_rollout::describe;
+
+/// How long a description waits for other replicas.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+type Checkpoints = BTreeMap<u64, RolloutCheckpoint>;
+
+impl Monitor {
+    /// Describes one rollout.
+    pub(crate) async fn get_rollout(
+        &self,
+        request: GetRolloutRequest,
+    ) -> Result<GetRolloutResponse, Status> {
+        let (registry, possibly_stale) = self.current_registry().await?;
+        let rollouts = registry.rollouts();
+        let found = match &request.key {
+            Some(Key::Id(id)) => rollouts
+                .get(Revision(*id))
+                .ok_or(RolloutRefusal::Unknown(Revision(*id))),
+            Some(Key::Service(name)) => {
+                let service = self.known_service(&registry, name)?;
+                let newest = rollouts.of(&service).next();
+                newest.ok_or(RolloutRefusal::NoneOfService(service))
+            }
+            None => {
+                return Err(from_invalid(Invalid::new(
+                    "key",
+                    "",
+                    "must be a service or an id",
+                )));
+            }
+        };
+        let found = found.map_err(|refusal| self.missing(refusal.into(), possibly_stale))?;
+        let mut rollout = self
+            .describe_rollouts(&registry, &[found], None)
+            .await
+            .pop();
+        // A command that follows a rollout asks each second. Listing all callers costs too much for
+        // that.
+        let is_followed = |rollout: &v1::Rollout| {
+            let has_answer = matches!(rollout.state(), RolloutState::Done | RolloutState::Held);
+            matches!(request.key, Some(Key::Id(_))) && !has_answer
+        };
+        if let Some(rollout) = rollout.as_mut().filter(|rollout| !is_followed(rollout)) {
+            self.warn_of_dns_callers(rollout).await;
+        }
+        Ok(GetRolloutResponse {
+            rollout,
+            possibly_stale,
+        })
+    }
+
+    /// Lists the live and the recent rollouts of one service, or of all.
+    pub(crate) async fn list_rollouts(
+        &self,
+        request: ListRolloutsRequest,
+    ) -> Result<ListRolloutsResponse, Status> {
+        let (registry, possibly_stale) = self.current_registry().await?;
+        let rollouts = registry.rollouts();
+        let mut listed: Vec<&Arc<Rollout>> = if request.service.is_empty() {
+            open_and_recent(&registry)
+        } else {
+            let service = self.known_service(&registry, &request.service)?;
+            rollouts.of(&service).collect()
+        };
+        listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
+        Ok(ListRolloutsResponse {
+            rollouts: self.describe_rollouts(&registry, &listed, None).await,
+            possibly_stale,
+        })
+    }
+
+    /// At most `limit` of the live and the recent rollouts that this replica knows, newest first.
+    pub(super) async fn recent_rollouts(&self, limit: usize) -> Vec<v1::Rollout> {
+        let registry = self.cluster.raft.registry();
+        let mut listed = open_and_recent(&registry);
+        listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
+        listed.truncate(limit);
+        self.describe_rollouts(&registry, &listed, None).await
+    }
+
+    /// The rollout in the description of a service, with the leader's newest values.
+    pub(super) async fn live_rollout_of(
+        &self,
+        registry: &Registry,
+        service: &ServiceName,
+    ) -> Option<v1::Rollout> {
+        let live = registry.rollouts().live(service)?;
+        self.describe_rollouts(registry, &[live], Some(service))
+            .await
+            .pop()
+    }
+
+    /// The registry with all changes so far, or a copy that may be stale and `true`. A script must
+    /// not get the rollout before the one that it has just started.
+    async fn current_registry(&self) -> Result<(Registry, bool), Status> {
+        self.cluster.require_caught_up()?;
+        let is_current = !self.cluster.possibly_stale()
+            && self.cluster.raft.operator_read_barrier().await.is_ok();
+        Ok((self.cluster.raft.registry(), !is_current))
+    }
+
+    fn known_service(&self, registry: &Registry, name: &str) -> Result<ServiceName, Status> {
+        let service = ServiceName::parse(name).map_err(from_invalid)?;
+        match registry.service(&service) {
+            Some(_) => Ok(service),
+            None => Err(self.cluster.unknown_service(&service)),
+        }
+    }
+
+    /// Only a replica with a leader knows that a rollout does not exist.
+    fn missing(&self, rejection: Rejection, possibly_stale: bool) -> Status {
+        if !possibly_stale {
+            return from_rejection(rejection);
+        }
+        Status::unavailable(format!(
+            "replica {} knows no such rollout, but it has no leader and may be behind; use another \
+             replica",
+            self.cluster.id
+        ))
+    }
+
+    pub(crate) async fn describe_rollouts(
+        &self,
+        registry: &Registry,
+        rollouts: &[&Arc<Rollout>],
+        only: Option<&ServiceName>,
+    ) -> Vec<v1::Rollout> {
+        let open = rollouts.iter().filter(|rollout| rollout.is_open());
+        let mut current = self
+            .leader_checkpoints(open.map(|rollout| rollout.id.0).collect())
+            .await;
+        let described = rollouts.iter().map(|rollout| {
+            let checkpoint = current.as_mut().and_then(|all| all.remove(&rollout.id.0));
+            let mut described = describe(registry, rollout, checkpoint, only);
+            if current.is_none() && rollout.is_live() {
+                let warning = "no leader answered, so these values are from its last checkpoint";
+                described.warnings.push(warning.to_owned());
+            }
+            described
+        });
+        described.collect()
+    }
+
+    /// `None` if no leader answered.
+    async fn leader_checkpoints(&self, ids: Vec<u64>) -> Option<Checkpoints> {
+        let leader = self.cluster.raft.status().borrow().leader();
+        if ids.is_empty() || leader == Some(self.cluster.id) {
+            return Some(own_checkpoints(self, &ids));
+        }
+        let request = RolloutCheckpointsRequest { ids };
+        let answer = self
+            .cluster
+            .peers
+            .ask(leader?, ANSWER_TIMEOUT, &request)
+            .await;
+        Some(answer.ok()?.checkpoints)
+    }
+
+    pub(crate) async fn warn_of_dns_callers(&self, rollout: &mut v1::Rollout) {
+        let names = rollout.targets.iter().map(|target| target.service.parse());
+        let services: Vec<ServiceName> = names.flatten().collect();
+        let collect = self.callers.ack_collector.collect(&services);
+        let Ok(callers) = timeout(ANSWER_TIMEOUT, collect).await else {
+            return;
+        };
+        let registry = self.cluster.raft.registry();
+        for service in &services {
+            let mut instances = registry
+                .service(service)
+                .into_iter()
+                .flat_map(|found| found.instances());
+            if callers.callers_of(service).any(|caller| caller.kind == DNS)
+                && !instances
+                    .any(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some())
+            {
+                rollout.warnings.push(format!(
+                    "{service} has callers that use DNS. They report nothing, so their calls are \
+                     not judged. Instances with --metrics count them"
+                ));
+            }
+        }
+    }
+}
+
+/// The current checkpoints of some rollouts, if this replica leads.
+pub(crate) fn own_checkpoints(monitor: &Monitor, ids: &[u64]) -> Checkpoints {
+    let controller = monitor.analysis.lock();
+    let checkpoint = |id: &u64| Some((*id, controller.as_ref()?.checkpoint(Revision(*id))?));
+    ids.iter().filter_map(checkpoint).collect()
+}
+
+fn open_and_recent(registry: &Registry) -> Vec<&Arc<Rollout>> {
+    let rollouts = registry.rollouts();
+    let ended = rollouts.closed().take(ENDED_ROLLOUTS_MAX);
+    rollouts.open().chain(ended).collect()
+}

@@ -1,0 +1,99 @@
+//! What operators see of sources.
+
+use tokio::time::Instant;
+use tonic::Status;
+use trimtab_proto::v1::{AllowedNamespace, ListSourcesResponse, SilentNamespace, SourceStatus};
+use trimtab_registry::service::Service;
+use trimtab_registry::source::SourceName;
+use trimtab_registry::state::Registry;
+
+use crate::monitor::Monitor;
+use crate::monitor::alarms::cluster::self_declared_leader;
+
+impl Monitor {
+    /// Lists the sources as the leader sees them, and the allowed namespaces.
+    pub(crate) async fn list_sources(&self) -> Result<ListSourcesResponse, Status> {
+        self.cluster.raft.read_barrier().await?;
+        let replicas = self.cluster_status().await.replicas;
+        let leader = self_declared_leader(&replicas);
+        let leader = (replicas.into_iter().find(|other| Some(other.id) == leader))
+            .ok_or_else(|| Status::unavailable("the leader does not answer; try again"))?;
+        let registry = self.cluster.raft.registry();
+        let allowed = registry.allowed().flat_map(|(service, namespaces)| {
+            namespaces.iter().map(move |from| AllowedNamespace {
+                service: service.to_string(),
+                source: from.source.to_string(),
+                namespace: from.namespace.to_string(),
+            })
+        });
+        Ok(ListSourcesResponse {
+            sources: leader.sources,
+            allowed: allowed.collect(),
+        })
+    }
+}
+
+/// The sources that have instances or are connected, if this replica leads. Only the instances of
+/// the wanted ones are counted.
+pub(super) fn statuses(
+    monitor: &Monitor,
+    is_wanted: fn(&SourceStatus) -> bool,
+) -> Vec<SourceStatus> {
+    let registry = monitor.cluster.raft.registry();
+    let mut all = monitor
+        .instances
+        .sources
+        .statuses(Instant::now(), registry.sources());
+    for (name, status) in &mut all {
+        status.silent_namespaces = silent_namespaces(monitor, &registry, name);
+    }
+    let wanted = all.into_iter().filter(|(_, status)| is_wanted(status));
+    let counted = wanted.map(|(name, status)| {
+        let instances = registry.services_of(&name).flat_map(Service::instances);
+        let own = instances.filter(|instance| instance.is_of_source(&name));
+        SourceStatus {
+            instances: own.count() as u32,
+            ..status
+        }
+    });
+    let is_connected =
+        |status: &SourceStatus| !status.active.is_empty() || !status.standby.is_empty();
+    counted
+        .filter(|status| status.instances > 0 || is_connected(status))
+        .collect()
+}
+
+fn silent_namespaces(
+    monitor: &Monitor,
+    registry: &Registry,
+    source: &SourceName,
+) -> Vec<SilentNamespace> {
+    let allowed = || {
+        let all = registry
+            .allowed()
+            .flat_map(|(service, all)| all.iter().map(move |from| (service, from)));
+        all.filter(|(_, from)| from.source == *source)
+    };
+    let names = allowed().map(|(_, from)| &from.namespace).collect();
+    let mut silent = monitor
+        .instances
+        .sources
+        .silent_namespaces(Instant::now(), source, names)
+        .unwrap_or_default();
+    for (service, from) in allowed() {
+        if let Some(namespace) = silent
+            .iter_mut()
+            .find(|namespace| namespace.name == from.namespace.as_str())
+        {
+            let instances = registry
+                .service(service)
+                .into_iter()
+                .flat_map(Service::instances);
+            namespace.instances += instances
+                .filter(|instance| instance.origin().is_some_and(|own| own.from == *from))
+                .count() as u32;
+        }
+    }
+    silent.retain(|namespace| namespace.instances > 0 || !namespace.problem.is_empty());
+    silent
+}

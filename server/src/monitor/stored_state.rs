@@ -1,0 +1,99 @@
+//! The parts of a service's replicated state that are not in its view (pure).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trimtab_proto::v1::{Alarm, DrainedInstance, Rollout};
+use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
+use trimtab_registry::history::ChangeKind;
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::rejection::TooFewReady;
+use trimtab_registry::state::Registry;
+
+use crate::convert;
+use crate::monitor::alarms;
+use crate::monitor::describe_rollout;
+
+/// State of a service that only operators see.
+#[derive(Debug, Default)]
+pub(crate) struct StoredState {
+    /// Groups that are too small for their share.
+    pub(crate) too_small: Vec<TooFewReady>,
+    /// Addresses that several processes have registered.
+    pub(crate) conflicts: Vec<AddressConflict>,
+    pub(crate) claims: Vec<UnprovenClaim>,
+    /// Revision and age of each change of the route, newest first.
+    pub(crate) changes: Vec<(u64, Duration)>,
+    /// Groups without instances, and the time since the last one left.
+    pub(crate) gone: BTreeMap<GroupName, Duration>,
+    /// Groups that are being torn down. A view does not show this for a group that was rolled back.
+    pub(crate) retiring: Vec<GroupName>,
+    /// The groups whose rollback would be accepted.
+    pub(crate) revocable: Vec<GroupName>,
+    pub(crate) has_sources: bool,
+    /// The groups that had a rolling update since the last change of the route.
+    pub(crate) updated_groups: Vec<String>,
+    pub(crate) is_route_guessed: bool,
+    pub(crate) has_recovered_split: bool,
+    /// Instances drained by operators.
+    pub(crate) drained: Vec<DrainedInstance>,
+    /// The newest rollout, unless the route has changed since it ended. Its values are those of
+    /// the last checkpoint.
+    pub(crate) rollout: Option<Rollout>,
+    /// The alarms of the live rollout. `None` without one.
+    pub(crate) rollout_alarms: Option<Vec<Alarm>>,
+    pub(crate) bypass_alarm: Option<Alarm>,
+}
+
+impl StoredState {
+    /// Reads the state of one service. `now_ms` is the wall clock.
+    pub(crate) fn of(registry: &Registry, name: &ServiceName, now_ms: u64) -> StoredState {
+        let Some(service) = registry.service(name) else {
+            return StoredState::default();
+        };
+        let age = |at_ms: u64| Duration::from_millis(now_ms.saturating_sub(at_ms));
+        let changes = service.history();
+        let changes = changes.map(|change| {
+            // A guess has the time of the first registration, and can be a minute later.
+            let is_guess = matches!(change.kind, ChangeKind::Recovered { cluster: 0, .. });
+            (
+                change.revision.0,
+                age(change
+                    .at_ms
+                    .saturating_add(if is_guess { 60_000 } else { 0 })),
+            )
+        });
+        let gone = service.groups().filter(|group| group.left_at_ms > 0);
+        let gone = gone.map(|group| (group.name.clone(), age(group.left_at_ms)));
+        let retiring = service.groups().filter(|group| group.retiring);
+        let updates = service.other_changes().filter(|change| {
+            change.kind == ChangeKind::RollingUpdate && change.revision > service.route_revision()
+        });
+        let rollouts = registry.rollouts();
+        let newest = rollouts.of(name).next();
+        let newest = newest
+            .filter(|rollout| rollout.is_open() || rollout.revision >= service.route_revision());
+        StoredState {
+            rollout: newest
+                .map(|rollout| describe_rollout::describe(registry, rollout, None, Some(name))),
+            rollout_alarms: rollouts
+                .live(name)
+                .map(|rollout| alarms::rollout::alarms(rollout, service, now_ms)),
+            bypass_alarm: newest.and_then(|rollout| alarms::rollout::bypass(rollout, service)),
+            revocable: registry.revocable_groups(name),
+            has_sources: !registry.allowed_in(name).is_empty(),
+            updated_groups: updates
+                .filter_map(|change| change.subject.clone())
+                .collect(),
+            is_route_guessed: service.is_route_guessed(),
+            has_recovered_split: service.has_recovered_split(),
+            too_small: service.too_small_groups(),
+            conflicts: registry.address_conflicts(name),
+            claims: registry.unproven_claims(name),
+            retiring: retiring.map(|group| group.name.clone()).collect(),
+            changes: changes.collect(),
+            gone: gone.collect(),
+            drained: convert::drained(service),
+        }
+    }
+}

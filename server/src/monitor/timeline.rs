@@ -1,0 +1,196 @@
+//! The last things that happened to the instances and alarms of each service, in memory.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use trimtab_proto::v1::{self, TimelineEntry, TimelineKind};
+use trimtab_registry::event::{Event, InstanceChangeKind};
+use trimtab_registry::history::ChangeKind;
+use trimtab_registry::instance::LeaseKey;
+use trimtab_registry::name::{InstanceId, ServiceName};
+
+use crate::convert;
+
+const ENTRIES_PER_SERVICE_MAX: usize = 100;
+
+/// With more entries in all services, the older half is dropped.
+const ENTRIES_MAX: usize = 20_000;
+
+#[derive(Debug, Default)]
+pub struct Timeline {
+    /// False while the replica applies old entries of its log. Their time is not known.
+    is_recording: AtomicBool,
+    entries: Mutex<Entries>,
+    changes: AtomicU64,
+    expired_leases: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Entries {
+    /// Oldest first.
+    by_service: HashMap<ServiceName, VecDeque<Entry>>,
+    len: usize,
+    next_number: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    number: u64,
+    at_ms: u64,
+    kind: TimelineKind,
+    subject: Subject,
+}
+
+#[derive(Debug)]
+enum Subject {
+    Instance(InstanceId),
+    Alarm(Box<str>),
+}
+
+impl Timeline {
+    /// Call it when the replica has caught up.
+    pub(crate) fn start(&self) {
+        self.is_recording.store(true, Ordering::Relaxed);
+    }
+
+    /// Increases with each change by an operator or a rollout.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Relaxed)
+    }
+
+    /// The number of leases that expired since the replica has caught up.
+    pub(crate) fn expired_leases(&self) -> u64 {
+        self.expired_leases.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn applied(&self, now_ms: u64, events: &[Event]) {
+        if !self.is_recording.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut entries = self.entries.lock();
+        let mut add = |service: &ServiceName, id: &InstanceId, kind| {
+            entries.push(service, now_ms, kind, Subject::Instance(id.clone()));
+        };
+        for event in events {
+            let (
+                LeaseKey {
+                    service, instance, ..
+                },
+                kind,
+            ) = match event {
+                Event::LeaseSuspected { key, .. } => (key, TimelineKind::Suspect),
+                Event::LeaseRevived { key } => (key, TimelineKind::Revived),
+                Event::LeaseLeaving { key, leaving: true } => (key, TimelineKind::Draining),
+                Event::LeaseLeaving { key, .. } => (key, TimelineKind::Undrained),
+                Event::InstancesChanged(change) => {
+                    let kind = match change.kind {
+                        InstanceChangeKind::Registered => TimelineKind::Joined,
+                        _ => TimelineKind::Removed,
+                    };
+                    for instance in &change.instances {
+                        add(&change.service, instance.id(), kind);
+                    }
+                    if change.kind == InstanceChangeKind::Expired {
+                        let expired = change.instances.len() as u64;
+                        self.expired_leases.fetch_add(expired, Ordering::Relaxed);
+                    }
+                    continue;
+                }
+                Event::RouteChanged(change) if change.kind != ChangeKind::Created => {
+                    self.changes.fetch_add(1, Ordering::Relaxed);
+                    continue;
+                }
+                _ => continue,
+            };
+            add(service, instance, kind);
+        }
+    }
+
+    /// Records that the alarm with this message began or ended.
+    pub(crate) fn add_alarm(
+        &self,
+        service: &ServiceName,
+        now_ms: u64,
+        kind: TimelineKind,
+        message: &str,
+    ) {
+        let subject = Subject::Alarm(message.into());
+        self.entries.lock().push(service, now_ms, kind, subject);
+    }
+
+    pub(crate) fn of(&self, service: &ServiceName) -> v1::Timeline {
+        let entries = self.entries.lock();
+        let entries = entries.by_service.get(service).into_iter().flatten();
+        let entries = entries.rev().map(|entry| TimelineEntry {
+            at: Some(convert::timestamp(entry.at_ms)),
+            kind: entry.kind.into(),
+            subject: match &entry.subject {
+                Subject::Instance(id) => id.to_string(),
+                Subject::Alarm(message) => message.to_string(),
+            },
+        });
+        v1::Timeline {
+            entries: entries.collect(),
+        }
+    }
+}
+
+impl Entries {
+    fn push(&mut self, service: &ServiceName, at_ms: u64, kind: TimelineKind, subject: Subject) {
+        if self.len == ENTRIES_MAX {
+            self.drop_older_half();
+        }
+        let entries = self.by_service.entry(service.clone()).or_default();
+        if entries.len() == ENTRIES_PER_SERVICE_MAX {
+            entries.pop_front();
+        } else {
+            self.len += 1;
+        }
+        entries.push_back(Entry {
+            number: self.next_number,
+            at_ms,
+            kind,
+            subject,
+        });
+        self.next_number += 1;
+    }
+
+    fn drop_older_half(&mut self) {
+        let entries = self.by_service.values().flatten();
+        let mut numbers: Vec<u64> = entries.map(|entry| entry.number).collect();
+        let dropped = numbers.len() / 2;
+        let (_, &mut first_kept, _) = numbers.select_nth_unstable(dropped);
+        self.by_service.retain(|_, entries| {
+            entries.retain(|entry| entry.number >= first_kept);
+            entries.shrink_to_fit();
+            !entries.is_empty()
+        });
+        self.len -= dropped;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_service_does_not_displace_others_and_the_total_is_bounded() {
+        let timeline = Timeline::default();
+        let name = |number: usize| ServiceName::parse(&format!("s{number}")).expect("valid");
+        let add = |number, text: &str| {
+            timeline.add_alarm(&name(number), 1, TimelineKind::AlarmBegan, text);
+        };
+        add(0, "quiet");
+        (0..2 * ENTRIES_MAX).for_each(|count| add(1, &count.to_string()));
+        assert_eq!(timeline.of(&name(0)).entries.len(), 1);
+        let busy = timeline.of(&name(1)).entries;
+        assert_eq!((busy.len(), busy[0].subject.as_str()), (100, "39999"));
+
+        let last = 3 * ENTRIES_MAX;
+        (2..=last).for_each(|number| add(number, "many"));
+        let kept = (0..=last).map(|number| timeline.of(&name(number)).entries.len());
+        assert!((ENTRIES_MAX / 2..=ENTRIES_MAX).contains(&kept.sum::<usize>()));
+        assert_eq!(timeline.of(&name(last)).entries.len(), 1);
+    }
+}

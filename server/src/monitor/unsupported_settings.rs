@@ -1,0 +1,236 @@
+//! Finds the settings of a route that connected callers cannot obey (pure).
+
+use std::collections::BTreeMap;
+
+use trimtab_proto::internal::v1::CallerAck;
+use trimtab_proto::v1::UnsupportedSetting;
+use trimtab_registry::policy::Balancing;
+use trimtab_registry::route::Route;
+
+use crate::callers::program::{EJECTED_PERCENT_MAX, Family, Feature, Program};
+
+/// Maximum number of callers that are named for one setting and kind.
+const NAMES_MAX: usize = 5;
+
+/// Maximum number of kinds that are listed for one setting. A caller chooses its kind.
+const KINDS_MAX: usize = 20;
+
+/// A part of a route that some callers cannot obey.
+#[derive(Clone, Copy, Debug)]
+enum Setting {
+    Balancing,
+    PreferZone,
+    Subset,
+    SlowStart,
+    EjectAfter,
+    MaxEjected,
+    Rules,
+}
+
+/// The settings of `route` that these callers cannot obey.
+pub(super) fn list(route: &Route, callers: &[&CallerAck]) -> Vec<UnsupportedSetting> {
+    let settings = Setting::ALL.into_iter();
+    settings
+        .flat_map(|setting| setting.unsupported(route, callers))
+        .collect()
+}
+
+/// Whether a change needs the callers for its [`warnings`].
+pub(crate) fn may_warn(before: &Route, after: &Route) -> bool {
+    let mut settings = Setting::ALL.into_iter();
+    settings.any(|setting| setting.differs(before, after))
+}
+
+/// Warnings about the changed settings that these callers cannot obey.
+pub(crate) fn warnings(before: &Route, after: &Route, callers: &[&CallerAck]) -> Vec<String> {
+    let settings = Setting::ALL.into_iter();
+    let changed = settings.filter(|setting| setting.differs(before, after));
+    let unsupported = changed.flat_map(|setting| setting.unsupported(after, callers));
+    unsupported.map(|found| warning(&found)).collect()
+}
+
+fn warning(found: &UnsupportedSetting) -> String {
+    let (setting, callers, kind) = (&found.setting, found.callers, &found.kind);
+    let (names, reason) = (found.names.join(", "), &found.reason);
+    format!("{setting} is not obeyed by {kind}: {reason}. Callers ({callers}): {names}")
+}
+
+impl Setting {
+    const ALL: [Setting; 7] = [
+        Setting::Balancing,
+        Setting::PreferZone,
+        Setting::Subset,
+        Setting::SlowStart,
+        Setting::EjectAfter,
+        Setting::MaxEjected,
+        Setting::Rules,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            Setting::Balancing => "balancing",
+            Setting::PreferZone => "prefer-zone",
+            Setting::Subset => "subset",
+            Setting::SlowStart => "slow-start",
+            Setting::EjectAfter => "eject-after",
+            Setting::MaxEjected => "max-ejected",
+            Setting::Rules => "rules",
+        }
+    }
+
+    fn differs(self, before: &Route, after: &Route) -> bool {
+        let (old, new) = (&before.policy, &after.policy);
+        match self {
+            Setting::Balancing => old.balancing != new.balancing,
+            Setting::PreferZone => old.prefer_zone != new.prefer_zone,
+            Setting::Subset => old.subset_size != new.subset_size,
+            Setting::SlowStart => old.slow_start != new.slow_start,
+            Setting::EjectAfter | Setting::MaxEjected => old.outliers != new.outliers,
+            Setting::Rules => before.rules != after.rules,
+        }
+    }
+
+    /// Whether the route asks callers for more than to take instances in turn.
+    fn is_on(self, route: &Route) -> bool {
+        let policy = &route.policy;
+        match self {
+            Setting::Balancing => policy.balancing != Balancing::RoundRobin,
+            Setting::PreferZone => policy.prefer_zone,
+            Setting::Subset => policy.subset_size.get() > 0,
+            Setting::SlowStart => policy.slow_start.as_millis() > 0,
+            Setting::EjectAfter | Setting::MaxEjected => !policy.outliers.disabled,
+            Setting::Rules => !route.rules.is_empty(),
+        }
+    }
+
+    /// Why a caller cannot obey this setting, which is on. `None` if it can.
+    fn obstacle(self, route: &Route, caller: &CallerAck) -> Option<&'static str> {
+        let program = Program::of(&caller.kind);
+        let unless = |feature, reason| (!program.has(feature)).then_some(reason);
+        match (self, program.family) {
+            (Setting::MaxEjected, Family::Dns | Family::Eureka | Family::GrpcJava) => None,
+            (_, Family::Dns) => Some("DNS answers follow only the weights and the fallback"),
+            (_, Family::Eureka) => {
+                Some("the Eureka list follows only the weights and the fallback")
+            }
+            // The zone of a caller without an id is not known.
+            (Setting::PreferZone, _) => (caller.zone.is_empty() && !caller.caller_id.is_empty())
+                .then_some("no zone is set, so calls go to all zones"),
+            (_, Family::Crate) | (Setting::SlowStart | Setting::Rules, _) => None,
+            (Setting::Balancing, _) if route.policy.balancing == Balancing::LeastLoaded => {
+                let reason = "no least-request balancer, so instances are used in turn";
+                unless(Feature::LeastRequest, reason)
+            }
+            (Setting::Balancing, _) => {
+                let reason = "no ring hash balancer, so instances are used in turn";
+                unless(Feature::RingHash, reason)
+            }
+            (Setting::Subset, _) => Some("xDS clients connect to all instances"),
+            (Setting::EjectAfter, Family::GrpcJava) => Some(
+                "its outlier detection loses calls, so it is off. An instance that fails keeps its calls",
+            ),
+            (Setting::EjectAfter, _) => {
+                let reason = "no outlier detection, so an instance that fails keeps its calls";
+                unless(Feature::OutlierDetection, reason)
+            }
+            (Setting::MaxEjected, _) => (route.policy.outliers.max_ejected_percent.get()
+                > EJECTED_PERCENT_MAX)
+                .then_some("xDS clients eject at most 50% of a group"),
+        }
+    }
+
+    /// One entry for each kind of caller that cannot obey, the most frequent kinds first.
+    fn unsupported(self, route: &Route, callers: &[&CallerAck]) -> Vec<UnsupportedSetting> {
+        let mut by_kind: BTreeMap<&str, UnsupportedSetting> = BTreeMap::new();
+        for caller in callers.iter().filter(|_| self.is_on(route)) {
+            let Some(reason) = self.obstacle(route, caller) else {
+                continue;
+            };
+            let kind = match caller.kind.as_str() {
+                "" => "trimtab-client",
+                kind => kind,
+            };
+            let found = by_kind.entry(kind).or_insert_with(|| UnsupportedSetting {
+                setting: self.name().to_owned(),
+                kind: kind.to_owned(),
+                reason: reason.to_owned(),
+                ..UnsupportedSetting::default()
+            });
+            found.callers += 1;
+            let is_new = !caller.name.is_empty() && !found.names.contains(&caller.name);
+            if is_new && found.names.len() < NAMES_MAX {
+                found.names.push(caller.name.clone());
+            }
+        }
+        let mut found: Vec<_> = by_kind.into_values().collect();
+        found.sort_by_key(|found| std::cmp::Reverse(found.callers));
+        found.truncate(KINDS_MAX);
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_registry::name::GroupName;
+    use trimtab_registry::policy::{RoutePolicy, Span, SubsetSize};
+
+    use super::*;
+
+    const PYTHON: &str = "gRPC C-core linux Python C-core 59.0.0 Python 1.86.1";
+
+    fn route(policy: RoutePolicy) -> Route {
+        Route::whole(GroupName::parse("v1").expect("valid"), policy)
+    }
+
+    fn caller(kind: &str, zone: &str) -> CallerAck {
+        CallerAck {
+            caller_id: "cart#1".to_owned(),
+            name: "cart".to_owned(),
+            kind: kind.to_owned(),
+            zone: zone.to_owned(),
+            ..CallerAck::default()
+        }
+    }
+
+    #[test]
+    fn each_kind_of_caller_has_its_own_limits() {
+        let route = route(RoutePolicy {
+            prefer_zone: true,
+            subset_size: SubsetSize::new("subset", 5).expect("valid"),
+            slow_start: Span::from_millis("slow_start", 1_000).expect("valid"),
+            ..RoutePolicy::default()
+        });
+        for (kind, zone, expected) in [
+            ("", "a", ""),
+            ("", "", "prefer-zone"),
+            ("envoy 1.40.0", "a", "subset"),
+            (PYTHON, "", "balancing prefer-zone subset"),
+            ("gRPC Go 1.44.0", "a", "balancing subset eject-after"),
+            (
+                "DNS",
+                "",
+                "balancing prefer-zone subset slow-start eject-after",
+            ),
+        ] {
+            let found = list(&route, &[&caller(kind, zone)]).into_iter();
+            let settings: Vec<String> = found.map(|found| found.setting).collect();
+            assert_eq!(settings.join(" "), expected, "{kind}");
+        }
+    }
+
+    #[test]
+    fn change_warns_only_about_changed_settings() {
+        let before = route(RoutePolicy::default());
+        let after = route(RoutePolicy {
+            subset_size: SubsetSize::new("subset", 5).expect("valid"),
+            ..RoutePolicy::default()
+        });
+        let python = caller(PYTHON, "");
+        let expected = format!(
+            "subset is not obeyed by {PYTHON}: xDS clients connect to all instances. \
+             Callers (2): cart"
+        );
+        assert_eq!(warnings(&before, &after, &[&python, &python]), [expected]);
+        assert!(warnings(&after, &before, &[&python]).is_empty());
+    }
+}

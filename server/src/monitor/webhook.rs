@@ -1,0 +1,140 @@
+//! Sends the changes of rollouts and of critical alarms to a webhook, while this replica leads.
+//!
+//! The events of one subject are sent in order. A subject whose event fails delays no other one.
+
+mod event;
+pub mod sender;
+mod test_event;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+use trimtab_client_core::backoff::Backoff;
+use trimtab_registry::command::Command;
+
+use self::event::Event;
+use crate::monitor::Monitor;
+use crate::monitor::alarm_tracker::AlarmTracker;
+use crate::monitor::webhook::sender::Sender;
+use crate::tasks::{joined, ticks};
+use crate::wall_clock;
+
+const TICK: Duration = Duration::from_millis(500);
+
+/// An older event is not sent any more.
+const AGE_MS_MAX: u64 = 3_600_000;
+
+/// Bounds of the pause after a failed attempt. It doubles each time.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The most events of one alarm that wait. An alarm can begin and end all the time.
+const QUEUED_MAX: usize = 8;
+
+/// The deliveries of one term. Dropping it ends them.
+#[derive(Default)]
+struct Deliveries {
+    alarms: AlarmTracker,
+    /// The events of alarms that wait, by subject. Those of rollouts wait in the registry.
+    queued: BTreeMap<String, VecDeque<Event>>,
+    /// Each task returns its subject.
+    tasks: JoinSet<String>,
+    busy: BTreeSet<String>,
+}
+
+/// Runs for one term of this replica as the leader.
+pub(crate) async fn run(monitor: &Arc<Monitor>) {
+    let Some(sender) = &monitor.webhook else {
+        return;
+    };
+    let (mut ticks, mut deliveries) = (ticks(TICK), Deliveries::default());
+    loop {
+        ticks.tick().await;
+        for event in deliveries.next_events(monitor) {
+            deliveries.busy.insert(event.subject.clone());
+            deliveries
+                .tasks
+                .spawn(deliver(monitor.clone(), sender.clone(), event));
+        }
+    }
+}
+
+impl Deliveries {
+    /// The oldest event of each subject that has no delivery running.
+    fn next_events(&mut self, monitor: &Monitor) -> Vec<Event> {
+        while let Some(subject) = self.tasks.try_join_next().and_then(joined) {
+            self.busy.remove(&subject);
+        }
+        let changes = monitor
+            .last_status()
+            .map(|status| event::of_alarms(&mut self.alarms, &status));
+        for event in changes.into_iter().flatten() {
+            let queue = self.queued.entry(event.subject.clone()).or_default();
+            queue.push_back(event);
+            queue.drain(..queue.len().saturating_sub(QUEUED_MAX));
+        }
+        let idle = self
+            .queued
+            .iter_mut()
+            .filter(|(subject, _)| !self.busy.contains(*subject));
+        let mut events: Vec<Event> = idle.filter_map(|(_, queue)| queue.pop_front()).collect();
+        self.queued.retain(|_, queue| !queue.is_empty());
+
+        let (registry, now_ms) = (monitor.cluster.raft.registry(), wall_clock::now_ms());
+        for rollout in registry
+            .rollouts()
+            .open()
+            .chain(registry.rollouts().closed())
+        {
+            let mut notifications = rollout.notifications.iter();
+            if let Some(next) =
+                notifications.find(|notification| now_ms < notification.at_ms + AGE_MS_MAX)
+                && !self.busy.contains(&event::subject_of(rollout))
+            {
+                events.push(Event::of_rollout(
+                    monitor.cluster.raft.cluster_id(),
+                    &registry,
+                    rollout,
+                    next,
+                ));
+            }
+        }
+        events
+    }
+}
+
+/// Sends an event until it is received, refused or too old. Returns its subject.
+async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> String {
+    let (message, id) = (&event.message, &event.message.id);
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+    while let Err(error) = sender
+        .send(monitor.cluster.raft.cluster_id(), message)
+        .await
+    {
+        let pause = backoff.next(&mut rand::rng());
+        let wait = error.retry_after().map_or(pause, |asked| asked.max(pause));
+        let left = (message.at_ms + AGE_MS_MAX).saturating_sub(wall_clock::now_ms());
+        if error.is_permanent() || left == 0 {
+            sender.record_loss(message, &error);
+            warn!(id, %error, "the webhook has not taken this event, and it is not sent again");
+            break;
+        }
+        warn!(id, %error, "the webhook failed: the event is sent again");
+        sleep(wait.min(Duration::from_millis(left))).await;
+    }
+    if let Some(confirmation) = event.confirmation
+        && let Err(error) = monitor
+            .cluster
+            .raft
+            .propose(Command::ConfirmNotification(confirmation))
+            .await
+    {
+        debug!(id, %error, "the event is not confirmed, so it is sent again");
+        sleep(PAUSE_MAX).await;
+    }
+    event.subject
+}

@@ -1,0 +1,140 @@
+//! The events of the webhook, with their JSON (pure). docs/guides/webhook.md describes them.
+
+use serde_json::json;
+use trimtab_proto::checksum;
+use trimtab_proto::v1::{Alarm, AlarmKind, Severity};
+use trimtab_registry::command::ConfirmNotification;
+use trimtab_registry::rejection::percent;
+use trimtab_registry::rollout::{Notification, NotificationKind, Rollout};
+use trimtab_registry::state::Registry;
+
+use crate::monitor::alarm_tracker::{AlarmKey, AlarmTracker, Change};
+use crate::monitor::describe_rollout::describe;
+use crate::monitor::overview::RegistryStatus;
+use crate::monitor::webhook::sender::Message;
+
+#[derive(Debug)]
+pub(super) struct Event {
+    /// Names the rollout or the alarm.
+    pub(super) subject: String,
+    pub(super) message: Message,
+    /// What to propose after the delivery.
+    pub(super) confirmation: Option<ConfirmNotification>,
+}
+
+pub(super) fn subject_of(rollout: &Rollout) -> String {
+    format!("rollout-{}", rollout.id)
+}
+
+impl Event {
+    pub(super) fn of_rollout(
+        cluster: u64,
+        registry: &Registry,
+        rollout: &Rollout,
+        change: &Notification,
+    ) -> Event {
+        let share = percent(change.share);
+        let (kind, what) = match change.kind {
+            NotificationKind::Started => ("rollout.started", "has started".to_owned()),
+            NotificationKind::SteppedBack => {
+                ("rollout.stepped_back", format!("stepped back to {share}%"))
+            }
+            NotificationKind::Held => ("rollout.held", format!("is held at {share}%")),
+            NotificationKind::Paused => ("rollout.paused", format!("is paused at {share}%")),
+            NotificationKind::TakenOver => (
+                "rollout.taken_over",
+                "was taken over, and is no longer judged".to_owned(),
+            ),
+            NotificationKind::CanaryWorse => (
+                "rollout.canary_worse",
+                format!(
+                    "has found that the new release is worse, and it still has {share}% of the calls"
+                ),
+            ),
+            NotificationKind::RolledBack => (
+                "rollout.rolled_back",
+                format!("was rolled back at {share}%"),
+            ),
+            NotificationKind::Shipped => ("rollout.shipped", "has shipped".to_owned()),
+            NotificationKind::ControlWorse => (
+                "rollout.control_worse",
+                "has found that the old release is worse, so a rollback may do harm".to_owned(),
+            ),
+        };
+        let canaries = rollout
+            .canaries
+            .iter()
+            .map(|canary| format!("{} {}", canary.service, canary.group));
+        let mut text = format!(
+            "The rollout of {} {what}",
+            Vec::from_iter(canaries).join(", ")
+        );
+        if !change.message.is_empty() {
+            text.extend([": ", &change.message]);
+        }
+        let mut described = describe(registry, rollout, None, None);
+        // It can have secrets.
+        described.check_output.clear();
+        let subject = subject_of(rollout);
+        let id = format!("{subject}-{}-{cluster:x}", change.revision);
+        Event {
+            message: Message {
+                id,
+                kind,
+                at_ms: change.at_ms,
+                text,
+                data: json!({ "rollout": described }),
+            },
+            confirmation: Some(ConfirmNotification {
+                id: rollout.id,
+                revision: change.revision,
+            }),
+            subject,
+        }
+    }
+}
+
+/// Returns an event for each alarm that needs a person and has begun or ended since the last call.
+/// The first call of a term returns all such alarms, because the last leader may not have sent
+/// them.
+pub(super) fn of_alarms(tracker: &mut AlarmTracker, status: &RegistryStatus) -> Vec<Event> {
+    let of_services = status.services.iter().flat_map(|service| &service.alarms);
+    let alarms = of_services
+        .chain(&status.alarms)
+        .filter(|alarm| match alarm.kind() {
+            // The status can be from before this replica's election.
+            AlarmKind::NoLeader => false,
+            // The rollout waits for a deploy job that has ended, and has no event for that.
+            AlarmKind::CheckOverdue => true,
+            _ => alarm.severity() == Severity::Critical,
+        });
+    let changes = tracker.update(status.at_ms, alarms).into_iter();
+    changes
+        .map(|(change, alarm)| of_alarm(change, &alarm, status.at_ms))
+        .collect()
+}
+
+fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
+    let service = Some(alarm.service.as_str()).filter(|service| !service.is_empty());
+    let name = service.unwrap_or("the registry");
+    let (kind, text) = match change {
+        Change::Found | Change::Began => ("alarm.began", format!("Alarm of {name}: {alarm}")),
+        Change::Ended => (
+            "alarm.ended",
+            format!("This alarm of {name} has ended. It said: {}", alarm.message),
+        ),
+    };
+    let key = format!("{:?}", AlarmKey::of(alarm));
+    let subject = format!("alarm-{:x}", checksum(key.as_bytes()));
+    Event {
+        message: Message {
+            id: format!("{subject}-{at_ms}"),
+            kind,
+            at_ms,
+            text,
+            data: json!({ "service": service, "alarm": alarm }),
+        },
+        confirmation: None,
+        subject,
+    }
+}

@@ -1,0 +1,280 @@
+//! Sends one event to the webhook, signed as in the specification Standard Webhooks.
+
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use aws_lc_rs::hmac;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER, USER_AGENT};
+use http::{HeaderValue, Request, StatusCode, Uri};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::net::http_client;
+
+/// The time limit of one attempt.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Each takes one of the files that the replica keeps for itself.
+const REQUESTS_MAX: usize = 8;
+
+/// The shortest key that the specification allows.
+const KEY_BYTES_MIN: usize = 24;
+
+/// A failure is shown for this time, unless a later request succeeds.
+const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(60 * 60);
+
+/// The flags of the webhook.
+#[derive(Clone, Debug, Default)]
+pub struct WebhookSettings {
+    pub url_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
+    pub authorization_file: Option<PathBuf>,
+    pub format: BodyFormat,
+    /// Empty: the events have the id of the cluster instead.
+    pub cluster_name: String,
+}
+
+/// The fields in the body of a request.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum BodyFormat {
+    // These are not doc comments, because they would double the length of the help.
+    #[default]
+    Full,
+    Text,
+}
+
+/// What the receiver gets. docs/guides/webhook.md describes the fields.
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(crate) id: String,
+    pub(crate) kind: &'static str,
+    pub(crate) at_ms: u64,
+    pub(crate) text: String,
+    pub(crate) data: Value,
+}
+
+/// Reads its files for each request, so that they can be replaced.
+#[derive(Debug)]
+pub struct Sender {
+    url_file: PathBuf,
+    settings: WebhookSettings,
+    requests: Semaphore,
+    /// When and why the last request has failed. `None` if it has succeeded.
+    last_failure: Mutex<Option<(Instant, String)>>,
+    /// The same for the last event that was given up. The success of a later event does not hide
+    /// it.
+    last_loss: Mutex<Option<(Instant, String)>>,
+    pub(crate) failures: Counter,
+}
+
+/// Why the webhook cannot be used. No message has the URL, because it is often a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum WebhookError {
+    #[error("cannot read {path} for the webhook: {cause}")]
+    Read { path: PathBuf, cause: io::Error },
+    #[error("{0} must have one URL that begins with https:// or http://, without a user name")]
+    Url(PathBuf),
+    #[error(
+        "{0} must have a key of 24 bytes or more. To make one: echo whsec_$(openssl rand -base64 32)"
+    )]
+    Key(PathBuf),
+    #[error("{0} must have one line with the value of the header, such as: Bearer TOKEN")]
+    Authorization(PathBuf),
+    #[error("--webhook-key-file and --webhook-authorization-file need --webhook-url-file")]
+    WithoutUrl,
+    #[error("the request failed: {0}")]
+    Request(String),
+    #[error("the receiver answered with {status}")]
+    Status {
+        status: StatusCode,
+        /// From the header `Retry-After`.
+        retry_after: Option<Duration>,
+    },
+}
+
+impl WebhookError {
+    /// Whether the receiver has refused the content of the request, so that a retry cannot succeed.
+    pub(crate) fn is_permanent(&self) -> bool {
+        matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 400 | 413 | 422))
+    }
+
+    /// How long the receiver has asked to wait.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Status { retry_after, .. } => *retry_after,
+            _ => None,
+        }
+    }
+}
+
+impl Sender {
+    /// Checks the files. `None` without a URL.
+    pub(crate) async fn new(settings: WebhookSettings) -> Result<Option<Sender>, WebhookError> {
+        let Some(url_file) = settings.url_file.clone() else {
+            let other = settings.key_file.or(settings.authorization_file);
+            return other.map_or(Ok(None), |_| Err(WebhookError::WithoutUrl));
+        };
+        let sender = Sender {
+            url_file,
+            settings,
+            requests: Semaphore::new(REQUESTS_MAX),
+            last_failure: Mutex::default(),
+            last_loss: Mutex::default(),
+            failures: Counter::default(),
+        };
+        sender.request("", "").await?;
+        Ok(Some(sender))
+    }
+
+    /// Succeeds if the receiver answers with a status of 2xx.
+    pub(crate) async fn send(
+        &self,
+        cluster_id: u64,
+        message: &Message,
+    ) -> Result<(), WebhookError> {
+        let result = self
+            .post(&message.id, &self.body(cluster_id, message))
+            .await;
+        let failure = result.as_ref().err();
+        self.failures.inc_by(failure.is_some().into());
+        *self.last_failure.lock() = failure.map(|error| (Instant::now(), error.to_string()));
+        result
+    }
+
+    /// Records that an event is not sent again.
+    pub(crate) fn record_loss(&self, message: &Message, error: &WebhookError) {
+        let reason = format!("an event {} was dropped, because {error}", message.kind);
+        *self.last_loss.lock() = Some((Instant::now(), reason));
+    }
+
+    /// Forgets the last lost event, after an operator has tested the webhook.
+    pub(crate) fn forget_loss(&self) {
+        *self.last_loss.lock() = None;
+    }
+
+    /// Why the last request has failed or an event was lost, if that was within the last hour.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let failure = self.last_failure.lock().clone();
+        let (at, error) = failure.max(self.last_loss.lock().clone())?;
+        (at.elapsed() < FAILURE_SHOWN_FOR).then_some(error)
+    }
+
+    fn body(&self, cluster_id: u64, message: &Message) -> String {
+        let cluster = match self.settings.cluster_name.as_str() {
+            "" => format!("{cluster_id:016x}"),
+            name => name.to_owned(),
+        };
+        let text = without_mentions(&format!("[{cluster}] {}", message.text));
+        let at = UNIX_EPOCH + Duration::from_millis(message.at_ms);
+        let body = match self.settings.format {
+            BodyFormat::Text => json!({ "text": text }),
+            BodyFormat::Full => json!({
+                "id": message.id,
+                "type": message.kind,
+                "timestamp": humantime::format_rfc3339_millis(at).to_string(),
+                "cluster": cluster,
+                "text": text,
+                "data": message.data,
+            }),
+        };
+        body.to_string()
+    }
+
+    async fn post(&self, id: &str, body: &str) -> Result<(), WebhookError> {
+        let _permit = self.requests.acquire().await;
+        let request = self.request(id, body).await?;
+        let response = timeout(TIMEOUT, http_client::send(request)).await;
+        let response = response.map_err(failed)?.map_err(WebhookError::Request)?;
+        match response.status() {
+            status if status.is_success() => Ok(()),
+            status => Err(WebhookError::Status {
+                status,
+                retry_after: response.headers().get(RETRY_AFTER).and_then(delay),
+            }),
+        }
+    }
+
+    async fn request(&self, id: &str, body: &str) -> Result<Request<String>, WebhookError> {
+        let url = read(&self.url_file)
+            .await?
+            .parse::<Uri>()
+            .ok()
+            .filter(|url| {
+                let has_user = url
+                    .authority()
+                    .is_some_and(|authority| authority.as_str().contains('@'));
+                matches!(url.scheme_str(), Some("http" | "https")) && !has_user
+            });
+        let timestamp = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let mut request =
+            Request::post(url.ok_or_else(|| WebhookError::Url(self.url_file.clone()))?)
+                .header(CONTENT_TYPE, "application/json")
+                .header(USER_AGENT, "trimtab")
+                .header("webhook-id", id)
+                .header("webhook-timestamp", timestamp);
+        if let Some(path) = &self.settings.authorization_file {
+            let value = HeaderValue::try_from(read(path).await?).ok();
+            let value = value.filter(|value| !value.is_empty());
+            let value = value.ok_or_else(|| WebhookError::Authorization(path.clone()))?;
+            request = request.header(AUTHORIZATION, value);
+        }
+        if let Some(path) = &self.settings.key_file {
+            let key = BASE64_STANDARD
+                .decode(read(path).await?.trim_start_matches("whsec_"))
+                .ok();
+            let key = key
+                .filter(|key| key.len() >= KEY_BYTES_MIN)
+                .ok_or_else(|| WebhookError::Key(path.clone()))?;
+            let signed = format!("{id}.{timestamp}.{body}");
+            let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), signed.as_bytes());
+            request = request.header(
+                "webhook-signature",
+                format!("v1,{}", BASE64_STANDARD.encode(signature)),
+            );
+        }
+        request.body(body.to_owned()).map_err(failed)
+    }
+}
+
+/// Reads `Retry-After`, which has a number of seconds or a date.
+fn delay(value: &HeaderValue) -> Option<Duration> {
+    let text = value.to_str().ok()?;
+    let until_date = || {
+        httpdate::parse_http_date(text)
+            .ok()?
+            .duration_since(SystemTime::now())
+            .ok()
+    };
+    text.parse()
+        .ok()
+        .map(Duration::from_secs)
+        .or_else(until_date)
+}
+
+/// The text can have a reason that any deployer has written. In chat programs, `<!channel>`,
+/// `<users/all>` and `@all` notify everyone. A space of width zero after the sign prevents that.
+fn without_mentions(text: &str) -> String {
+    text.replace('<', "<\u{200b}").replace('@', "@\u{200b}")
+}
+
+async fn read(path: &Path) -> Result<String, WebhookError> {
+    match tokio::fs::read_to_string(path).await {
+        Ok(text) => Ok(text.trim().to_owned()),
+        Err(cause) => Err(WebhookError::Read {
+            path: path.to_owned(),
+            cause,
+        }),
+    }
+}
+
+fn failed(error: impl Error) -> WebhookError {
+    WebhookError::Request(http_client::with_causes(error))
+}

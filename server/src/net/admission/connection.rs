@@ -1,0 +1,98 @@
+//! What the layers know about the replica, about one connection, and about one request.
+
+use std::sync::{Arc, OnceLock};
+
+use http::Request;
+use tokio::sync::watch;
+
+use crate::auth::access::Subject;
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::connected::{ConnectedCallers, Protocol};
+use crate::net::admission::limits::subscriptions_max;
+use crate::net::admission::methods::Method;
+use crate::net::admission::pressure_level::MemoryPressure;
+use crate::net::admission::quota::{Quota, Quotas};
+use crate::net::admission::refusal::Refusals;
+use crate::net::admission::request_metrics::RequestMetrics;
+use crate::net::admission::unsent::Unsent;
+
+/// One for all ports of a replica.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    pub(crate) pressure: watch::Sender<MemoryPressure>,
+    /// In bytes.
+    pub(super) memory_limit: Option<usize>,
+    pub(super) http_methods: Vec<&'static Method>,
+    pub(crate) refusals: Refusals,
+    pub(crate) requests: RequestMetrics,
+    quotas: Quotas,
+    callers: Arc<ConnectedCallers>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) client: Arc<ClientConnection>,
+    /// `None`: the client is no tenant.
+    pub(crate) quota: Option<Arc<Quota>>,
+    pub(crate) unsent: Unsent,
+    /// Set when the first caller on the connection is admitted.
+    pub(super) subscribed: OnceLock<Protocol>,
+}
+
+/// A request on its way through the layers.
+pub(super) struct Call<B> {
+    pub(super) connection: Arc<Connection>,
+    pub(super) method: &'static Method,
+    pub(super) request: Request<B>,
+}
+
+impl Admission {
+    /// `memory_limit` is in bytes.
+    pub(crate) fn new(
+        memory_limit: Option<usize>,
+        callers: Arc<ConnectedCallers>,
+        http_methods: Vec<&'static Method>,
+    ) -> Admission {
+        Admission {
+            pressure: watch::Sender::new(MemoryPressure::Normal),
+            memory_limit,
+            http_methods,
+            refusals: Refusals::default(),
+            requests: RequestMetrics::default(),
+            quotas: Quotas::new(subscriptions_max(memory_limit)),
+            callers,
+        }
+    }
+
+    pub(crate) fn is_under_pressure(&self) -> bool {
+        *self.pressure.borrow() >= MemoryPressure::High
+    }
+
+    pub(crate) fn connect(self: &Arc<Self>, client: Arc<ClientConnection>) -> Arc<Connection> {
+        Arc::new(Connection {
+            admission: Arc::clone(self),
+            quota: self.quotas.of(&client),
+            client,
+            unsent: Unsent::default(),
+            subscribed: OnceLock::new(),
+        })
+    }
+}
+
+impl Connection {
+    /// Call it before the replica closes this connection for lack of resources.
+    pub(crate) fn record_lost_callers(&self) {
+        if let Some(protocol) = self.subscribed.get() {
+            self.record_shed(*protocol);
+        }
+    }
+
+    /// Keeps `--wait` from succeeding: a caller that was turned away still uses its old routes.
+    pub(super) fn record_shed(&self, protocol: Protocol) {
+        // Otherwise any client of the port could block all operators.
+        if self.client.subject != Subject::Anonymous {
+            self.admission.callers.record_shed(protocol);
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! A layer that refuses a request at once if a check fails.
+//!
+//! Unlike `tower::filter`, it keeps the type of the error.
+
+use std::future::{Ready, ready};
+use std::task::{Context, Poll};
+
+use futures_util::future::Either;
+use tonic::Status;
+use tower::Service;
+
+use crate::net::admission::connection::{Call, Connection};
+use crate::net::admission::methods::Method;
+
+type Check = fn(&Connection, &Method, &http::Extensions) -> Result<(), Status>;
+
+#[derive(Clone)]
+pub(super) struct Filter<S> {
+    inner: S,
+    check: Check,
+}
+
+impl<S> Filter<S> {
+    pub(super) fn new(inner: S, check: Check) -> Self {
+        Filter { inner, check }
+    }
+}
+
+impl<S: Service<Call<B>, Error = Status>, B> Service<Call<B>> for Filter<S> {
+    type Response = S::Response;
+    type Error = Status;
+    type Future = Either<S::Future, Ready<Result<S::Response, Status>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, call: Call<B>) -> Self::Future {
+        match (self.check)(&call.connection, call.method, call.request.extensions()) {
+            Ok(()) => Either::Left(self.inner.call(call)),
+            Err(status) => Either::Right(ready(Err(status))),
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! What all connections of one identity may use of a replica. More connections do not raise it.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Poll, ready};
+
+use http::Extensions;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio_util::sync::PollSemaphore;
+use trimtab_tls::Identity;
+
+use crate::auth::client_connection::ClientConnection;
+use crate::net::admission::limits::{
+    ACK_COLLECTIONS_MAX, LEASES_MAX, REQUESTS_MAX, RUNNABLE_TASKS_MAX, RUNNING_MAX,
+};
+use crate::net::admission::refusal::Refusal;
+
+/// Beyond the maximum of a [`Resource`], requests are refused. For the semaphores, they wait.
+#[derive(Debug)]
+pub(crate) struct Quota {
+    /// Indexed by [`Resource`].
+    used: [AtomicUsize; 3],
+    subscriptions_max: usize,
+    running: Semaphore,
+    runnable: Arc<Semaphore>,
+    ack_collections: Arc<Semaphore>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Resource {
+    Requests,
+    Subscriptions,
+    Leases,
+}
+
+/// An amount of a resource, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    /// `None`: the client has no quota.
+    quota: Option<Arc<Quota>>,
+    resource: Resource,
+    amount: usize,
+}
+
+/// The quotas of all connected tenants.
+#[derive(Debug)]
+pub(super) struct Quotas {
+    subscriptions_max: usize,
+    by_tenant: Mutex<HashMap<Tenant, Weak<Quota>>>,
+}
+
+#[derive(Debug, Eq, Hash, PartialEq)]
+enum Tenant {
+    Identity(Identity),
+    /// Clients over TLS without a certificate.
+    Host(IpAddr),
+}
+
+impl Quota {
+    /// The permits for a stream of acks. `None`: the client of the request has no quota.
+    pub(crate) fn ack_collections(request: &Extensions) -> Option<Arc<Semaphore>> {
+        Some(Arc::clone(&request.get::<Arc<Quota>>()?.ack_collections))
+    }
+
+    /// Waits until a change or a long read of this weight may run.
+    pub(super) async fn wait_to_run(&self, weight: usize) -> Option<SemaphorePermit<'_>> {
+        let weight = weight.min(RUNNING_MAX) as u32;
+        // It fails only for a closed semaphore.
+        self.running.acquire_many(weight).await.ok()
+    }
+
+    /// Runs a task of this identity. Tokio runs tasks in the order in which they were woken.
+    /// Without a limit, a keepalive of another identity would wait for thousands of streams.
+    pub(crate) async fn run_task<F: Future>(&self, task: F) -> F::Output {
+        let mut task = pin!(task);
+        let mut runnable = PollSemaphore::new(Arc::clone(&self.runnable));
+        let mut permit = None;
+        poll_fn(|context| {
+            if let Some(_permit) = permit.take() {
+                return task.as_mut().poll(context);
+            }
+            // The task keeps the permit while it goes through the run queue once more.
+            permit = Some(ready!(runnable.poll_acquire(context)));
+            context.waker().wake_by_ref();
+            Poll::Pending
+        })
+        .await
+    }
+
+    fn take(&self, resource: Resource, amount: usize) -> Result<(), Refusal> {
+        let (max, refusal) = match resource {
+            Resource::Requests => (REQUESTS_MAX, Refusal::RequestQuota),
+            Resource::Subscriptions => {
+                let max = self.subscriptions_max;
+                (max, Refusal::SubscriptionQuota(max))
+            }
+            Resource::Leases => (LEASES_MAX, Refusal::LeaseQuota(LEASES_MAX)),
+        };
+        let add = |used: usize| used.checked_add(amount).filter(|sum| *sum <= max);
+        let used = &self.used[resource as usize];
+        let taken = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        taken.map(drop).map_err(|_| refusal)
+    }
+
+    fn release(&self, resource: Resource, amount: usize) {
+        self.used[resource as usize].fetch_sub(amount, Ordering::Relaxed);
+    }
+}
+
+impl Permit {
+    /// An empty permit for the stream of a request, from the quota of its client.
+    pub(crate) fn for_stream(request: &Extensions, resource: Resource) -> Permit {
+        Permit {
+            quota: request.get().cloned(),
+            resource,
+            amount: 0,
+        }
+    }
+
+    pub(super) fn acquire(
+        quota: &Arc<Quota>,
+        resource: Resource,
+        amount: usize,
+    ) -> Result<Permit, Refusal> {
+        quota.take(resource, amount)?;
+        Ok(Permit {
+            quota: Some(Arc::clone(quota)),
+            resource,
+            amount,
+        })
+    }
+
+    /// Changes the amount. A smaller amount is never refused.
+    pub(crate) fn resize(&mut self, amount: usize) -> Result<(), Refusal> {
+        match &self.quota {
+            Some(quota) if amount > self.amount => {
+                quota.take(self.resource, amount - self.amount)?
+            }
+            Some(quota) if amount < self.amount => {
+                quota.release(self.resource, self.amount - amount)
+            }
+            _ => {}
+        }
+        self.amount = amount;
+        Ok(())
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if let Some(quota) = &self.quota {
+            quota.release(self.resource, self.amount);
+        }
+    }
+}
+
+impl Quotas {
+    pub(super) fn new(subscriptions_max: usize) -> Quotas {
+        Quotas {
+            subscriptions_max,
+            by_tenant: Mutex::default(),
+        }
+    }
+
+    /// `None`: the client is no tenant.
+    pub(super) fn of(&self, client: &ClientConnection) -> Option<Arc<Quota>> {
+        if !client.is_tenant() {
+            return None;
+        }
+        let tenant = match client.identity() {
+            Some(identity) => Tenant::Identity(identity.clone()),
+            None => Tenant::Host(client.address.ip()),
+        };
+        let mut by_tenant = self.by_tenant.lock();
+        if by_tenant.len() == by_tenant.capacity() {
+            by_tenant.retain(|_, quota| quota.strong_count() > 0);
+        }
+        let known = by_tenant.entry(tenant).or_default();
+        let quota = known.upgrade().unwrap_or_else(|| {
+            Arc::new(Quota {
+                used: Default::default(),
+                subscriptions_max: self.subscriptions_max,
+                ack_collections: Arc::new(Semaphore::new(ACK_COLLECTIONS_MAX)),
+                running: Semaphore::new(RUNNING_MAX),
+                runnable: Arc::new(Semaphore::new(RUNNABLE_TASKS_MAX)),
+            })
+        });
+        *known = Arc::downgrade(&quota);
+        Some(quota)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::task::{JoinSet, yield_now};
+    use trimtab_tls::{Certificate, Role};
+
+    use super::*;
+    use crate::auth::access::Subject;
+    use crate::net::admission::limits::LONG_READ_WEIGHT;
+
+    /// The quota of a new connection.
+    fn connect(quotas: &Quotas, role: Role) -> Option<Arc<Quota>> {
+        let mut client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
+        client.certificate = Some(Certificate {
+            identity: role.to_string().as_str().into(),
+            not_before: 0,
+            not_after: u64::MAX,
+        });
+        client.subject = Subject::Role(role);
+        quotas.of(&client)
+    }
+
+    fn service(quotas: &Quotas, name: &str) -> Arc<Quota> {
+        connect(quotas, Role::Service(name.into())).expect("a quota")
+    }
+
+    #[test]
+    fn connections_of_one_identity_share_a_quota() {
+        let quotas = Quotas::new(10);
+        let subscribe = |name, amount| {
+            Permit::acquire(&service(&quotas, name), Resource::Subscriptions, amount)
+        };
+        let mut first = subscribe("cart", 9).expect("free");
+        let mut second = subscribe("cart", 1).expect("free");
+        assert_eq!(second.resize(2), Err(Refusal::SubscriptionQuota(10)));
+        subscribe("web", 10).expect("another quota");
+        first.resize(8).expect("fewer");
+        second.resize(2).expect("free again");
+        drop(first);
+        subscribe("cart", 8).expect("free again");
+    }
+
+    #[test]
+    fn operators_replicas_and_clients_without_tls_have_no_quota() {
+        let quotas = Quotas::new(10);
+        assert!(connect(&quotas, Role::Operator("ann".into())).is_none());
+        assert!(connect(&quotas, Role::Replica(Some(1))).is_none());
+        let plain_text = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
+        assert!(quotas.of(&plain_text).is_none());
+    }
+
+    #[test]
+    fn long_read_does_not_wait_for_the_many_connections_of_another_identity() {
+        let quotas = Quotas::new(10);
+        let connections: Vec<_> = (0..1_000).map(|_| service(&quotas, "cart")).collect();
+        let running: Vec<_> = connections
+            .iter()
+            .filter_map(|quota| quota.wait_to_run(LONG_READ_WEIGHT).now_or_never())
+            .collect();
+        assert_eq!(running.len(), RUNNING_MAX / LONG_READ_WEIGHT);
+        let other = service(&quotas, "web");
+        assert!(other.wait_to_run(LONG_READ_WEIGHT).now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn task_does_not_wait_for_all_tasks_of_another_identity() {
+        const TASKS: usize = 100 * RUNNABLE_TASKS_MAX;
+        let (quotas, done) = (Quotas::new(10), Arc::new(AtomicUsize::new(0)));
+        let mut tasks = JoinSet::new();
+        for _ in 0..TASKS {
+            let (quota, done) = (service(&quotas, "cart"), Arc::clone(&done));
+            let work = async move { done.fetch_add(1, Ordering::Relaxed) };
+            tasks.spawn(async move { quota.run_task(work).await });
+        }
+        let other = tokio::spawn(async move {
+            yield_now().await;
+            done.load(Ordering::Relaxed)
+        });
+        let before = other.await.expect("no panic");
+        assert!(before <= 2 * RUNNABLE_TASKS_MAX, "{before}");
+        assert_eq!(tasks.join_all().await.len(), TASKS);
+    }
+}

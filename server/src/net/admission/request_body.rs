@@ -1,0 +1,173 @@
+//! The layer that reads a whole unary request, within limits of size and time.
+//!
+//! tonic decodes the message and then waits for the end of the stream. A client could keep
+//! thousands of decoded messages in memory that way, each up to 200 times as large as its bytes.
+
+use std::mem;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::Request;
+use http_body::Body as HttpBody;
+use http_body_util::{BodyExt as _, Full};
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::body::Body;
+use tower::{BoxError, Service};
+
+use crate::convert::FRAME_HEAD_BYTES;
+use crate::net::admission::connection::Call;
+use crate::net::admission::decoded_size::{self, Shape};
+use crate::net::admission::limits::{
+    JSON_REQUEST_BYTES_MAX, READ_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX, REQUEST_TIMEOUT,
+};
+use crate::net::admission::methods::{Api, Kind, Method};
+use crate::net::admission::refusal::Refusal;
+
+/// Allows 8,192 fields. The largest valid request has 1,000.
+static REQUEST: Shape = Shape {
+    field_bytes: 1_024,
+    nested: &[],
+};
+
+#[derive(Clone)]
+pub(super) struct LimitBody<S>(pub(super) S);
+
+impl<S, B> Service<Call<B>> for LimitBody<S>
+where
+    S: Service<Call<Body>, Error = Status, Future: Send> + Clone + Send + 'static,
+    B: HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 'static,
+{
+    type Response = S::Response;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<S::Response, Status>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, call: Call<B>) -> Self::Future {
+        // Only this instance of the service is known to be ready.
+        let clone = self.0.clone();
+        let mut inner = mem::replace(&mut self.0, clone);
+        let (connection, method) = (call.connection, call.method);
+        let (head, body) = call.request.into_parts();
+        Box::pin(async move {
+            let request = Request::from_parts(head, limit(body, method).await?);
+            let call = Call {
+                connection,
+                method,
+                request,
+            };
+            inner.call(call).await
+        })
+    }
+}
+
+async fn limit<B>(body: B, method: &Method) -> Result<Body, Status>
+where
+    B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
+{
+    let received = match (method.api, method.kind) {
+        (Api::Get | Api::Put | Api::Delete, _) => return Ok(Body::empty()),
+        (Api::Post, _) => read_all(body, JSON_REQUEST_BYTES_MAX, 0, |_| Ok(())).await?,
+        (Api::Grpc, Kind::Lookup | Kind::LongRead | Kind::Follow) => {
+            read(body, READ_REQUEST_BYTES_MAX).await?
+        }
+        (Api::Grpc, Kind::Change) => read(body, REQUEST_BYTES_MAX).await?,
+        // The decoder of the stream limits each message.
+        (Api::Grpc, Kind::Subscription(_) | Kind::Keepalive | Kind::Stream | Kind::Peer) => {
+            return Ok(Body::new(body));
+        }
+    };
+    Ok(Body::new(Full::new(received)))
+}
+
+/// Returns the message of a request, in its gRPC frame.
+async fn read<B>(body: B, bytes_max: usize) -> Result<Bytes, Status>
+where
+    B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
+{
+    let received = read_all(body, bytes_max, FRAME_HEAD_BYTES, check_one_message).await?;
+    // The first byte marks a compressed message, which tonic refuses.
+    if let Some(([0, ..], message)) = received.split_first_chunk::<FRAME_HEAD_BYTES>() {
+        decoded_size::check(message, &REQUEST)?;
+    }
+    Ok(received)
+}
+
+/// Reads a body of at most `head_bytes + bytes_max`. `check` gets all bytes so far after each part.
+async fn read_all<B>(
+    mut body: B,
+    bytes_max: usize,
+    head_bytes: usize,
+    check: fn(&[u8]) -> Result<(), Status>,
+) -> Result<Bytes, Status>
+where
+    B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
+{
+    let mut received = Vec::new();
+    let reading = async {
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+            received.extend_from_slice(&frame.into_data().unwrap_or_default());
+            if received.len() > head_bytes + bytes_max {
+                return Err(Status::from(Refusal::TooLarge(bytes_max)));
+            }
+            check(&received)?;
+        }
+        Ok(())
+    };
+    let in_time = timeout(REQUEST_TIMEOUT, reading).await;
+    in_time.map_err(|_| Refusal::Incomplete)??;
+    Ok(received.into())
+}
+
+fn check_one_message(received: &[u8]) -> Result<(), Status> {
+    match received.split_first_chunk::<FRAME_HEAD_BYTES>() {
+        Some(([_, length @ ..], rest)) if rest.len() > u32::from_be_bytes(*length) as usize => Err(
+            Status::invalid_argument("the request has more than one message"),
+        ),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{StreamExt, stream};
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use tonic::Code;
+
+    use super::*;
+
+    /// A gRPC frame with this number of empty fields.
+    fn frame(fields: usize) -> Vec<u8> {
+        let length = u32::try_from(2 * fields).expect("small").to_be_bytes();
+        [&[0][..], &length, &b"\x0a\x00".repeat(fields)].concat()
+    }
+
+    async fn code(sent: Vec<u8>, ends: bool, bytes_max: usize) -> Code {
+        let frames = stream::iter([Ok::<_, Status>(Frame::data(Bytes::from(sent)))]);
+        let frames = frames.chain(stream::pending().take(usize::from(!ends)));
+        let read = read(StreamBody::new(frames), bytes_max).await;
+        read.map_or_else(|status| status.code(), |_| Code::Ok)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_must_be_one_small_message_and_end() {
+        assert_eq!(code(frame(5), true, 10).await, Code::Ok);
+        assert_eq!(code(frame(5), false, 10).await, Code::Unavailable);
+        assert_eq!(code(frame(5), true, 9).await, Code::OutOfRange);
+        let two = frame(0).repeat(2);
+        assert_eq!(code(two, true, 10).await, Code::InvalidArgument);
+    }
+
+    #[tokio::test]
+    async fn request_with_too_many_fields_is_refused_before_it_is_decoded() {
+        assert_eq!(code(frame(1_000), true, 1 << 20).await, Code::Ok);
+        let refused = code(frame(10_000), true, 1 << 20).await;
+        assert_eq!(refused, Code::ResourceExhausted);
+    }
+}

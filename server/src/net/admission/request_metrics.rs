@@ -1,0 +1,82 @@
+//! Counts requests by method and code, with the time until the head of their response.
+
+use std::fmt::{self, Write as _};
+use std::time::Duration;
+
+use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use tonic::Code;
+
+use crate::latency_histogram;
+use crate::net::admission::methods::{Api, Method};
+
+#[derive(Debug)]
+pub(crate) struct RequestMetrics {
+    counts: Family<Outcome, Counter>,
+    durations: Family<Name, Histogram>,
+}
+
+#[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
+struct Name {
+    method: MethodLabel,
+}
+
+#[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
+struct Outcome {
+    method: MethodLabel,
+    code: CodeLabel,
+}
+
+/// The HTTP method, which is empty for gRPC, and the path.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+struct MethodLabel(&'static str, &'static str);
+
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+struct CodeLabel(Code);
+
+impl Default for RequestMetrics {
+    fn default() -> RequestMetrics {
+        RequestMetrics {
+            counts: Family::default(),
+            durations: Family::new_with_constructor(latency_histogram::new),
+        }
+    }
+}
+
+impl RequestMetrics {
+    pub(super) fn count(&self, method: &Method, code: Code, duration: Duration) {
+        let verb = match method.api {
+            Api::Grpc => "",
+            Api::Get => "GET ",
+            Api::Post => "POST ",
+            Api::Put => "PUT ",
+            Api::Delete => "DELETE ",
+        };
+        let (method, code) = (MethodLabel(verb, method.path), CodeLabel(code));
+        self.counts.get_or_create(&Outcome { method, code }).inc();
+        let durations = self.durations.get_or_create(&Name { method });
+        durations.observe(duration.as_secs_f64());
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        let help = "Requests by method and gRPC code. A stream counts when it begins";
+        registry.register("requests", help, self.counts.clone());
+        let help = "Time until the response to a request begins";
+        registry.register("request_duration_seconds", help, self.durations.clone());
+    }
+}
+
+impl EncodeLabelValue for MethodLabel {
+    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
+        write!(encoder, "{}{}", self.0, self.1)
+    }
+}
+
+impl EncodeLabelValue for CodeLabel {
+    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
+        write!(encoder, "{:?}", self.0)
+    }
+}

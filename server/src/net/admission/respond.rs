@@ -1,0 +1,191 @@
+//! The outermost layer: finds the method of a request, opens its span, and always responds.
+
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{self, Context, Poll};
+use std::time::Instant;
+
+use axum::response::IntoResponse as _;
+use futures_util::future::Either;
+use http::header::CONTENT_TYPE;
+use http::{Request, Response};
+use tonic::body::Body;
+use tonic::{Code, Status};
+use tower::Service;
+use tracing::instrument::Instrumented;
+use tracing::{Instrument as _, debug, debug_span};
+
+use crate::net::admission::connection::{Call, Connection};
+use crate::net::admission::http_error::HttpError;
+use crate::net::admission::limits::HEADERS_MAX;
+use crate::net::admission::methods::Method;
+use crate::net::admission::refusal::Refusal;
+use crate::net::admission::response_body::ResponseBody;
+
+/// The requests that a port serves.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Protocols {
+    Grpc,
+    Http,
+    Eureka,
+    /// The content type of a request decides.
+    Both,
+}
+
+#[derive(Clone)]
+pub(super) struct Respond<S> {
+    inner: S,
+    connection: Arc<Connection>,
+    protocols: Protocols,
+}
+
+pub(super) struct ResponseFuture<F> {
+    result: Either<F, Ready<Result<Response<Body>, Status>>>,
+    connection: Arc<Connection>,
+    method: Option<&'static Method>,
+    is_grpc: bool,
+    started: Instant,
+}
+
+impl<S> Respond<S> {
+    pub(super) fn new(inner: S, connection: Arc<Connection>, protocols: Protocols) -> Self {
+        Respond {
+            inner,
+            connection,
+            protocols,
+        }
+    }
+}
+
+impl<S, B> Service<Request<B>> for Respond<S>
+where
+    S: Service<Call<B>, Response = Response<Body>, Error = Status, Future: Unpin>,
+{
+    type Response = Response<ResponseBody>;
+    type Error = Infallible;
+    type Future = Instrumented<ResponseFuture<S::Future>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        // The layers refuse requests, not readiness.
+        self.inner.poll_ready(context).map(|_| Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<B>) -> Self::Future {
+        let client = &self.connection.client;
+        let is_grpc = match self.protocols {
+            Protocols::Grpc => true,
+            Protocols::Http | Protocols::Eureka => false,
+            Protocols::Both => (request.headers().get(CONTENT_TYPE))
+                .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")),
+        };
+        let method = classify(
+            &self.connection.admission.http_methods,
+            &request,
+            is_grpc,
+            self.protocols,
+        );
+        // The fields are evaluated only if the span is enabled.
+        let span = debug_span!(
+            "request",
+            method = method.ok().map(Method::name),
+            client = client.name_and_address(),
+        );
+        let is_http_api = !is_grpc && !matches!(self.protocols, Protocols::Eureka);
+        let user = client.user(request.headers()).filter(|_| is_http_api);
+        request
+            .extensions_mut()
+            .insert(user.map_or_else(|| Arc::clone(client), Arc::new));
+        let result = span.in_scope(|| match method {
+            Ok(method) => Either::Left(self.inner.call(Call {
+                connection: Arc::clone(&self.connection),
+                method,
+                request,
+            })),
+            Err(refusal) => Either::Right(ready(Err(refusal.into()))),
+        });
+        let response = ResponseFuture {
+            result,
+            connection: Arc::clone(&self.connection),
+            method: method.ok(),
+            is_grpc,
+            started: Instant::now(),
+        };
+        response.instrument(span)
+    }
+}
+
+impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for ResponseFuture<F> {
+    type Output = Result<Response<ResponseBody>, Infallible>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = task::ready!(Pin::new(&mut self.result).poll(context));
+        let response = match result {
+            Ok(response) => response,
+            Err(status) if self.is_grpc => status.into_http(),
+            Err(status) => HttpError::from(status).into_response().map(Body::new),
+        };
+        // An error of either protocol has its status as an extension.
+        let error = response.extensions().get::<Status>();
+        let Connection {
+            admission, client, ..
+        } = &*self.connection;
+        if let Some(error) = error {
+            let metadata = error.metadata().as_ref();
+            admission.refusals.count_status(error.code(), metadata);
+        }
+        if let Some(method) = self.method {
+            let code = error.map_or(Code::Ok, Status::code);
+            admission
+                .requests
+                .count(method, code, self.started.elapsed());
+        }
+        debug!(error = error.map(Status::message), "responding");
+        let is_essential = self.method.is_some_and(Method::is_essential) || client.is_privileged();
+        let connection = Arc::clone(&self.connection);
+        let response = response.map(|body| ResponseBody::new(body, connection, is_essential));
+        Poll::Ready(Ok(response))
+    }
+}
+
+fn classify<B>(
+    http_methods: &[&'static Method],
+    request: &Request<B>,
+    is_grpc: bool,
+    protocols: Protocols,
+) -> Result<&'static Method, Refusal> {
+    if request.headers().len() > HEADERS_MAX {
+        Err(Refusal::TooManyHeaders)
+    } else if is_grpc {
+        Method::find_grpc(request.uri().path())
+    } else if matches!(protocols, Protocols::Eureka) {
+        Method::find_eureka(request.method(), request.uri().path())
+    } else {
+        Method::find_http(http_methods, request.method(), request.uri().path())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_with_many_headers_or_an_unknown_path_is_refused() {
+        let refusal = |path: &str, headers: usize| {
+            let request = (0..headers).fold(Request::get(path), |request, number| {
+                request.header(format!("x-{number}"), "1")
+            });
+            classify(&[],
+                &request.body(()).expect("a request"),
+                false,
+                Protocols::Both,
+            )
+            .err()
+        };
+        assert_eq!(refusal("/metrics", HEADERS_MAX), None);
+        let too_many = refusal("/metrics", HEADERS_MAX + 1);
+        assert_eq!(too_many, Some(Refusal::TooManyHeaders));
+        assert_eq!(refusal("/other", 0), Some(Refusal::UnknownMethod));
+    }
+}

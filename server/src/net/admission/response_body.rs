@@ -1,0 +1,110 @@
+//! The body of a response: counts its unsent bytes, and pauses for a slow client under memory
+//! pressure. A paused caller later skips to the newest view.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use tokio::time::{Sleep, sleep};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::net::admission::connection::Connection;
+use crate::net::admission::limits::MEMORY_CHECK_INTERVAL;
+
+pub(crate) struct ResponseBody {
+    body: Body,
+    connection: Arc<Connection>,
+    /// An essential response is neither counted nor paused.
+    is_essential: bool,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl ResponseBody {
+    pub(super) fn new(body: Body, connection: Arc<Connection>, is_essential: bool) -> Self {
+        ResponseBody {
+            body,
+            connection,
+            is_essential,
+            pause: None,
+        }
+    }
+
+    fn must_pause(&self) -> bool {
+        !self.is_essential
+            && self.connection.unsent.is_excessive()
+            && self.connection.admission.is_under_pressure()
+    }
+
+    fn count(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
+        if let Some(trailers) = frame.trailers_ref() {
+            self.connection.admission.refusals.count_grpc(trailers);
+        }
+        if self.is_essential {
+            return frame;
+        }
+        frame.map_data(|bytes| self.connection.unsent.count(bytes))
+    }
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        while self.must_pause() {
+            let new_pause = || Box::pin(sleep(MEMORY_CHECK_INTERVAL));
+            let pause = self.pause.get_or_insert_with(new_pause);
+            ready!(pause.as_mut().poll(context));
+            self.pause = None;
+        }
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        frame.map_ok(|frame| self.count(frame))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use http_body_util::{BodyExt as _, Full};
+    
+
+    use super::*;
+    use crate::auth::client_connection::ClientConnection;
+    use crate::net::admission::connection::Admission;
+    use crate::net::admission::limits::UNSENT_BYTES_MAX;
+    use crate::net::admission::pressure_level::MemoryPressure;
+
+    #[tokio::test(start_paused = true)]
+    async fn response_to_a_slow_client_waits_only_under_memory_pressure() {
+        let admission = Arc::new(Admission::new(None, Arc::default(), Vec::new()));
+        let pressure = admission.pressure.clone();
+        pressure.send_replace(MemoryPressure::Normal);
+        let client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
+        let connection = admission.connect(Arc::new(client));
+        let respond = |is_essential| {
+            let body = Body::new(Full::new(Bytes::from(vec![0; UNSENT_BYTES_MAX + 1])));
+            ResponseBody::new(body, Arc::clone(&connection), is_essential)
+        };
+        let unread = [(); 2].map(|()| respond(false).frame().now_or_never().expect("at once"));
+        pressure.send_replace(MemoryPressure::High);
+        let mut paused = respond(false);
+        assert!(paused.frame().now_or_never().is_none());
+        assert!(respond(true).frame().now_or_never().is_some());
+        drop(unread);
+        assert!(paused.frame().await.is_some());
+    }
+}

@@ -1,0 +1,97 @@
+//! The layer that charges each request of a tenant to the [`Quota`] of its identity.
+
+use std::convert::Infallible;
+use std::mem;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::TryFutureExt as _;
+use futures_util::future::{BoxFuture, Either, MapErr};
+use http::{Request, Response};
+use http_body::Body as _;
+use http_body_util::BodyExt as _;
+use tonic::Status;
+use tonic::body::Body;
+use tower::Service;
+
+use crate::auth::access::Access;
+use crate::net::admission::connection::Call;
+use crate::net::admission::limits::{
+    ACKS_SUBSCRIPTIONS, BYTES_PER_WEIGHT, LONG_READ_WEIGHT, STREAM_SUBSCRIPTIONS, WEIGHT_MAX,
+};
+use crate::net::admission::methods::Kind;
+use crate::net::admission::quota::{Permit, Quota, Resource};
+
+#[derive(Clone)]
+pub(super) struct ThrottleIdentity<S>(pub(super) S);
+
+impl<S> Service<Call<Body>> for ThrottleIdentity<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>,
+    S: Clone + Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = Either<
+        MapErr<S::Future, fn(Infallible) -> Status>,
+        BoxFuture<'static, Result<Response<Body>, Status>>,
+    >;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        self.0.poll_ready(context).map_err(never)
+    }
+
+    fn call(&mut self, call: Call<Body>) -> Self::Future {
+        // Other clients on the host of a probe must not make it fail.
+        let is_charged = |_: &Arc<Quota>| call.method.access != Access::Probe;
+        let Some(quota) = call.connection.quota.clone().filter(is_charged) else {
+            return Either::Left(self.0.call(call.request).map_err(never as fn(_) -> _));
+        };
+        // Only this instance of the service is known to be ready.
+        let clone = self.0.clone();
+        let inner = mem::replace(&mut self.0, clone);
+        let response = throttle(inner, quota, call.method.kind, call.request);
+        Either::Right(Box::pin(response))
+    }
+}
+
+async fn throttle<S>(
+    mut inner: S,
+    quota: Arc<Quota>,
+    kind: Kind,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, Status>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+{
+    let subscriptions = match kind {
+        Kind::Lookup | Kind::LongRead | Kind::Change | Kind::Peer => {
+            let bytes = request.body().size_hint().lower() as usize;
+            let weight = (1 + bytes / BYTES_PER_WEIGHT).min(WEIGHT_MAX);
+            let _in_progress = Permit::acquire(&quota, Resource::Requests, weight)?;
+            let _running = match kind {
+                Kind::Change => quota.wait_to_run(weight).await,
+                Kind::LongRead => quota.wait_to_run(LONG_READ_WEIGHT).await,
+                _ => None,
+            };
+            return inner.call(request).await.map_err(never);
+        }
+        Kind::Subscription(_) | Kind::Stream => STREAM_SUBSCRIPTIONS,
+        Kind::Follow => ACKS_SUBSCRIPTIONS,
+        Kind::Keepalive => 0,
+    };
+    let permit = Permit::acquire(&quota, Resource::Subscriptions, subscriptions)?;
+    // The stream takes more permits for its subscriptions or leases.
+    request.extensions_mut().insert(quota);
+    let Ok(response) = inner.call(request).await;
+    Ok(response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            let _until_the_stream_ends = &permit;
+            frame
+        }))
+    }))
+}
+
+fn never(never: Infallible) -> Status {
+    match never {}
+}

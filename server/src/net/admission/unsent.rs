@@ -1,0 +1,48 @@
+//! Counts the bytes of responses that wait until the client of a connection reads them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+
+use crate::net::admission::limits::UNSENT_BYTES_MAX;
+
+/// Smaller frames are not counted, which saves an allocation. The send buffer bounds them.
+const COUNTED_BYTES_MIN: usize = 1 << 10;
+
+/// A view that many connections share counts for each of them.
+#[derive(Debug, Default)]
+pub(crate) struct Unsent(Arc<AtomicUsize>);
+
+struct Counted {
+    bytes: Bytes,
+    unsent: Arc<AtomicUsize>,
+}
+
+impl Unsent {
+    pub(crate) fn is_excessive(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > UNSENT_BYTES_MAX
+    }
+
+    /// Returns the same bytes. They count until they are dropped.
+    pub(crate) fn count(&self, bytes: Bytes) -> Bytes {
+        if bytes.len() < COUNTED_BYTES_MIN {
+            return bytes;
+        }
+        self.0.fetch_add(bytes.len(), Ordering::Relaxed);
+        let unsent = Arc::clone(&self.0);
+        Bytes::from_owner(Counted { bytes, unsent })
+    }
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.unsent.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+    }
+}

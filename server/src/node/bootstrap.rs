@@ -1,0 +1,239 @@
+//! The first start of a replica: it creates a cluster with its peers, or joins an existing one.
+//!
+//! Before that, the replica answers only `Identify`, and sends the same request to the others. A
+//! replica whose data directory was emptied by mistake finds out here. The others know its id with
+//! another disk id, so it waits for `trimtab cluster readmit`. Otherwise it could vote twice in one
+//! term.
+//!
+//! A replica that creates a cluster alone first listens for 1.2 s. If it was a member of another
+//! cluster, those members still try to reach it. If one does, the replica creates no cluster and
+//! waits until that cluster adds it again. If one does so later, the new registry steps back
+//! (`step_back`).
+
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+use trimtab_proto::internal::v1::IdentifyResponse;
+use trimtab_registry::cluster_version::SUPPORTED;
+
+use crate::config::InitialCluster;
+use crate::net::listener::Acceptor;
+use crate::raft::membership::cluster_id;
+use crate::raft::other_clusters::OtherMember;
+use crate::raft::start;
+use crate::raft::storage::store::Storage;
+use crate::raft::transport::{LocalReplica, identify_at};
+
+pub(crate) mod configured_peers;
+mod decide;
+pub mod error;
+pub mod marker_files;
+mod server;
+pub(crate) mod step_back;
+
+use decide::{Decision, NewReplica, decide_join, decide_new_cluster, members_of};
+use error::BootstrapError;
+use marker_files::MarkerFiles;
+use server::BootstrapServer;
+
+/// Time between two rounds of `Identify` requests.
+const ASK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a replica that creates a cluster alone waits for members of its former cluster. A
+/// leader sends heartbeats every 100 ms and reconnects after 500 ms. Without a leader, a member
+/// asks for votes at least once a second.
+const LISTEN_TIME: Duration = Duration::from_millis(1_200);
+
+/// A replica that is a member of a cluster.
+#[derive(Debug)]
+pub struct Bootstrapped {
+    /// The listener, to be used by the gRPC server.
+    pub listener: TcpListener,
+    /// Whether the cluster was created just now, without data.
+    pub is_new_cluster: bool,
+}
+
+/// Creates or joins a cluster, unless the data directory belongs to one already. Waits without
+/// limit for the other founders.
+///
+/// `is_new_address`: the system has just chosen the port,
+/// so no other replica can know this one.
+pub async fn bootstrap(
+    listener: TcpListener,
+    acceptor: &Acceptor,
+    storage: &mut Storage,
+    markers: &MarkerFiles,
+    local: LocalReplica,
+    is_new_address: bool,
+    way: InitialCluster,
+) -> Result<Bootstrapped, BootstrapError> {
+    let identity = storage.identity();
+    if identity.cluster_id != 0 {
+        // The data directory was restored, so there is nothing to rejoin.
+        markers.remove_rejoin()?;
+        return Ok(Bootstrapped {
+            listener,
+            is_new_cluster: false,
+        });
+    }
+    let own = NewReplica {
+        id: identity.replica_id,
+        disk_id: identity.disk_id,
+        address: local.contact.address,
+        dialer: local.dialer,
+    };
+    let listener = listener.into_std()?;
+    let listen_for = if is_new_address {
+        Duration::ZERO
+    } else {
+        LISTEN_TIME
+    };
+    let decision = decide(&listener, acceptor, markers, &own, listen_for, way).await?;
+    let is_new_cluster = matches!(decision, Decision::Found(_));
+    match decision {
+        Decision::Found(founders) => {
+            start::found(storage, &founders)?;
+            if founders.len() == 1 && !is_new_address {
+                markers.write_new(cluster_id(&founders))?;
+            }
+        }
+        Decision::Join(cluster_id) => start::join(storage, cluster_id)?,
+        Decision::Wait(_) | Decision::WaitForAdmission(_) => {}
+    }
+    markers.remove_rejoin()?;
+    Ok(Bootstrapped {
+        listener: TcpListener::from_std(listener)?,
+        is_new_cluster,
+    })
+}
+
+/// Serves `Identify` and asks the others until it is clear which cluster this replica belongs to. A
+/// sole founder listens for at least `listen_for`.
+async fn decide(
+    listener: &std::net::TcpListener,
+    acceptor: &Acceptor,
+    markers: &MarkerFiles,
+    own: &NewReplica,
+    listen_for: Duration,
+    way: InitialCluster,
+) -> Result<Decision, BootstrapError> {
+    let rejoin = markers.rejoin_file();
+    let mut way = match markers.members()? {
+        Some(members) if matches!(way, InitialCluster::New(_)) => {
+            tracing::warn!(
+                "replica {} lost its data earlier, and waits until the cluster at {} readmits it. To create a new cluster instead, remove {} and start the replica again",
+                own.id,
+                members.join(","),
+                rejoin.display()
+            );
+            InitialCluster::Join(members)
+        }
+        _ => way,
+    };
+    loop {
+        let lent = TcpListener::from_std(listener.try_clone()?)?;
+        let server = BootstrapServer::open(lent, acceptor, identify_response(own, &way));
+        let decision = ask_until_decided(own, &way, &server, acceptor).await;
+        let contact = match &decision {
+            Ok(Decision::Found(founders)) => {
+                let is_sole = founders.len() == 1;
+                let wait = if is_sole { listen_for } else { Duration::ZERO };
+                server.set_waiting_for("members that may know it");
+                let contact = server.contacted(cluster_id(founders), wait).await;
+                // A founder has just answered that it is in no other cluster, so its messages are
+                // old.
+                let is_founder = |member: &OtherMember| {
+                    let founder = founders.get(&member.id);
+                    founder.is_some_and(|founder| founder.address == member.address)
+                };
+                contact.filter(|member| !is_founder(member))
+            }
+            _ => None,
+        };
+        // Also after an error, so that the port is free when this replica is started again.
+        server.close().await;
+        let decision = decision?;
+        let Some(member) = contact else {
+            return Ok(decision);
+        };
+        tracing::warn!(
+            "replica {} has an empty data directory, but replica {} at {} knows it as a member of cluster {:016x}. It waits until this cluster readmits it. To create a new cluster instead, stop the other replicas, remove {}, and start this replica again",
+            own.id,
+            member.id,
+            member.address,
+            member.cluster_id,
+            rejoin.display()
+        );
+        let members = members_by(&member, own).await;
+        markers.write_rejoin(&members)?;
+        way = InitialCluster::Join(members);
+    }
+}
+
+/// The addresses of a member's cluster: its own, and those of the other voters if it returns them.
+async fn members_by(member: &OtherMember, own: &NewReplica) -> Vec<String> {
+    let said = identify_at(&own.dialer, &member.address, member.id, own.id, own.disk_id).await;
+    members_of(member, said.map(|said| said.voters).unwrap_or_default())
+}
+
+fn identify_response(own: &NewReplica, way: &InitialCluster) -> IdentifyResponse {
+    IdentifyResponse {
+        replica_id: own.id,
+        disk_id: own.disk_id,
+        address: own.address.clone(),
+        founders: match way {
+            InitialCluster::New(founders) => founders.keys().copied().collect(),
+            InitialCluster::Join(_) => Vec::new(),
+        },
+        cluster_version: SUPPORTED,
+        ..IdentifyResponse::default()
+    }
+}
+
+async fn ask_until_decided(
+    own: &NewReplica,
+    way: &InitialCluster,
+    server: &BootstrapServer,
+    acceptor: &Acceptor,
+) -> Result<Decision, BootstrapError> {
+    let ask = async |id, address: &str| {
+        let asked = identify_at(&own.dialer, address, id, own.id, own.disk_id);
+        let (answer, ()) = join(asked, acceptor.limit.reserve_for_address(address)).await;
+        answer.map_err(|error| error.to_string())
+    };
+    loop {
+        let decision = match way {
+            InitialCluster::New(founders) => {
+                let others = founders.iter().filter(|(id, _)| **id != own.id);
+                let asked = others.map(|(id, at)| async move { (*id, ask(*id, at).await) });
+                let answers = join_all(asked).await.into_iter().collect();
+                decide_new_cluster(own, founders, &answers)?
+            }
+            InitialCluster::Join(members) => {
+                let asked = members.iter().map(|at| ask(0, at));
+                decide_join(own, &join_all(asked).await)?
+            }
+        };
+        // A cluster adds no replica that is about to create another one. This is not stored: if
+        // all replicas lose their data one after another, they must create a new cluster.
+        let mut answer = identify_response(own, way);
+        let waiting_for = match decision {
+            Decision::Wait(waiting_for) => waiting_for,
+            Decision::WaitForAdmission(waiting_for) => {
+                answer.founders.clear();
+                waiting_for
+            }
+            Decision::Join(_) | Decision::Found(_) => return Ok(decision),
+        };
+        server.set_answer(answer);
+        if server.set_waiting_for(&waiting_for) {
+            tracing::info!(
+                replica = own.id,
+                "no cluster yet: waiting for {waiting_for}"
+            );
+        }
+        sleep(ASK_INTERVAL).await;
+    }
+}

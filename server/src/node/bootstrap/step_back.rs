@@ -1,0 +1,132 @@
+//! Ends a new registry when members of an older cluster still know this replica.
+//!
+//! A replica that lost its disk creates a registry of its own if no member contacts it at its
+//! start. There, the first release to register gets all traffic, whatever its weight is in the
+//! older cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::decide::members_of;
+use crate::cluster::Cluster;
+use crate::monitor::alarms;
+use crate::node::bootstrap::marker_files::MarkerFiles;
+use crate::raft::error::ProposeError;
+use crate::raft::handle::Handle;
+use crate::raft::other_clusters::{self, OtherMember};
+use crate::raft::transport::{LocalReplica, identify_at};
+
+/// How long after its start a new registry may step back. Later, a wrong address in another cluster
+/// must not end a registry that is in use.
+const STEP_BACK_TIMEOUT: Duration = Duration::from_secs(600);
+
+type Contacts = watch::Receiver<Option<(OtherMember, Instant)>>;
+
+/// Waits for members of other clusters. Cancels `stepped_back` when this replica must return to one
+/// of them. Otherwise logs an alarm.
+pub(crate) async fn follow(
+    cluster: Arc<Cluster>,
+    markers: MarkerFiles,
+    stepped_back: CancellationToken,
+) {
+    let (own, others) = (cluster.peers.own(), &cluster.other_clusters);
+    let mut contacts = others.members();
+    if markers.is_new(own.cluster_id) {
+        let known = until_known(&cluster.raft, own, &mut contacts);
+        let done = match timeout(STEP_BACK_TIMEOUT, known).await {
+            Ok(Some((member, members))) => {
+                let noted = markers.write_rejoin(&members);
+                if noted.is_ok() {
+                    log_step_back(&member, own, &markers);
+                    return stepped_back.cancel();
+                }
+                noted
+            }
+            Ok(None) | Err(_) => markers.remove_new(),
+        };
+        if let Err(error) = done {
+            warn!(%error, "cannot write to the data directory");
+        }
+    }
+    let mut warned_of = None;
+    while let Some(member) = next(&mut contacts).await {
+        if warned_of != Some(member.cluster_id) {
+            warn!("{}", alarms::other_clusters::of_member(own.id, &member));
+            warned_of = Some(member.cluster_id);
+        }
+    }
+}
+
+/// Returns a member that knows this replica, with the addresses of its cluster. `None` when the
+/// registry here is in use.
+async fn until_known(
+    handle: &Handle,
+    own: &LocalReplica,
+    contacts: &mut Contacts,
+) -> Option<(OtherMember, Vec<String>)> {
+    loop {
+        let member = next(contacts).await?;
+        match is_in_use(handle).await {
+            Ok(true) => return None,
+            Ok(false) => {}
+            // Try again with the member's next message.
+            Err(_) => continue,
+        }
+        if let Some(members) = ask(&member, own).await {
+            return Some((member, members));
+        }
+    }
+}
+
+async fn next(contacts: &mut Contacts) -> Option<OtherMember> {
+    contacts.changed().await.ok()?;
+    let latest = contacts.borrow_and_update();
+    latest.as_ref().map(|(member, _)| member.clone())
+}
+
+/// Whether the registry has other replicas, or a route that an operator changed.
+async fn is_in_use(handle: &Handle) -> Result<bool, ProposeError> {
+    if handle.status().borrow().members.membership.len() > 1 {
+        return Ok(true);
+    }
+    handle.read(other_clusters::is_in_use).await
+}
+
+/// The addresses of the member's cluster. `None` if this replica is no longer a member there: the
+/// message may be older than its removal.
+async fn ask(member: &OtherMember, own: &LocalReplica) -> Option<Vec<String>> {
+    let disk_id = own.contact.disk_id;
+    let asked = identify_at(
+        &own.dialer,
+        &member.address,
+        member.id,
+        member.receiver,
+        disk_id,
+    );
+    let said = asked.await.ok()?;
+    let is_known = said.cluster_id == member.cluster_id && said.known_disk != 0;
+    is_known.then(|| members_of(member, said.voters))
+}
+
+fn log_step_back(member: &OtherMember, own: &LocalReplica, markers: &MarkerFiles) {
+    let OtherMember {
+        id,
+        cluster_id,
+        address,
+        receiver,
+    } = member;
+    warn!(
+        "replica {own_id} gives up the cluster that it created without data: replica {id} at \
+         {address} knows it as replica {receiver} of cluster {cluster_id:016x}. To return to that \
+         cluster: `trimtab cluster readmit {own_id} --endpoints {address}`. To keep the new \
+         cluster instead: stop this replica, run `mv {kept}/* {directory}`, and start it again",
+        own_id = own.id,
+        kept = markers.archive_directory(own.cluster_id).display(),
+        directory = markers.directory().display(),
+    );
+}

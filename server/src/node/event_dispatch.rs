@@ -1,0 +1,171 @@
+//! Passes applied events to watches and leases.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use trimtab_registry::event::Event;
+use trimtab_registry::instance::{Instance, LeaseKey, Status};
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::service::Service;
+use trimtab_registry::state::Registry;
+use trimtab_registry::text::Identity;
+
+use crate::audit::Audit;
+use crate::auth::open_connections::OpenConnections;
+use crate::auth::tls_settings::TlsSettings;
+
+use crate::callers::CallerStores;
+use crate::instances::Instances;
+use crate::monitor::timeline::Timeline;
+use crate::raft::apply_listener::ApplyListener;
+use crate::raft::status::ConsensusStatus;
+use crate::wall_clock;
+
+/// Receives the events of the log in order.
+#[derive(Debug)]
+pub(super) struct EventDispatcher {
+    pub(super) audit: Audit,
+    pub(super) callers: CallerStores,
+    pub(super) instances: Arc<Instances>,
+    pub(super) timeline: Arc<Timeline>,
+    pub(super) tls: Option<Arc<TlsSettings>>,
+    pub(super) connections: OpenConnections,
+    /// The start of this replica. `disruptions` counts time from then.
+    pub(super) started: Instant,
+    pub(super) published: Revision,
+}
+
+impl EventDispatcher {
+    /// Closes the connections of revoked identities, and refuses new ones.
+    fn refuse_revoked(&self, registry: &Registry) {
+        let Some(tls) = &self.tls else { return };
+        tls.set_revoked(registry.revoked().keys().map(Identity::as_str));
+        self.connections
+            .close(|client| client.is_revoked(&tls.credentials));
+    }
+
+    /// Removes load reports of groups that ended, and notes drains and a change of the route.
+    fn update_reports(&self, registry: &Registry, name: &ServiceName, before: Revision) {
+        let service = registry.service(name);
+        self.callers.reports.retain_groups(name, |called| {
+            service.is_some_and(|service| match called {
+                Some(group) => service.group(group).is_some(),
+                None => true,
+            })
+        });
+        let now = self.started.elapsed();
+        let is_rerouted =
+            |service: &Service| service.history().len() > 1 && service.route_revision() > before;
+        if service.is_some_and(is_rerouted) {
+            self.callers.disruptions.rerouted(now, name);
+        }
+        let is_served = service.is_none_or(is_served);
+        self.callers.disruptions.served(now, name, is_served);
+        match service {
+            Some(service) => self.callers.reports.update_drains(now, service, is_served),
+            None => self.callers.reports.forget_drains(name),
+        }
+    }
+
+    /// Remembers the capacity of a service whose only group with weight has new SUSPECT
+    /// instances.
+    fn record_losses(&self, registry: &Registry, events: &[Event]) {
+        let has_weight = |key: &LeaseKey| {
+            let service = registry.service(&key.service)?;
+            let instance = service.instance(&key.instance)?;
+            Some(service.weight(instance.group()) > 0)
+        };
+        let suspected = events.iter().filter_map(|event| match event {
+            Event::LeaseSuspected { key, .. } if has_weight(key) == Some(true) => {
+                Some(&key.service)
+            }
+            _ => None,
+        });
+        for name in suspected.collect::<BTreeSet<_>>() {
+            let service = registry.service(name);
+            let only = service.and_then(|service| service.route()?.weights.only());
+            if let (Some(service), Some(only)) = (service, only) {
+                let carries = |instance: &&Arc<Instance>| {
+                    instance.group() == only
+                        && matches!(instance.status(), Status::Ready | Status::Suspect)
+                };
+                let capacity = service.instances().filter(carries);
+                let capacity = capacity
+                    .map(|instance| u64::from(instance.capacity()))
+                    .sum();
+                self.callers
+                    .disruptions
+                    .lost(self.started.elapsed(), name, capacity);
+            }
+        }
+    }
+}
+
+/// Whether each group with weight has a ready instance.
+fn is_served(service: &Service) -> bool {
+    let Some(route) = service.route() else {
+        return true;
+    };
+    // One pass: this runs on the Raft thread, and a service can have 100 groups and 20,000
+    // instances.
+    let mut unserved: BTreeSet<&GroupName> = route.weights.iter().map(|(group, _)| group).collect();
+    let mut ready = service
+        .instances()
+        .filter(|instance| instance.status() == Status::Ready);
+    ready.any(|instance| unserved.remove(instance.group()) && unserved.is_empty())
+}
+
+impl ApplyListener for EventDispatcher {
+    fn applied(&mut self, registry: &Registry, events: &[Event]) {
+        let is_of_cluster = |event: &Event| matches!(event, Event::ClusterChanged(_));
+        if events.iter().any(is_of_cluster) {
+            self.callers.views.publish_namespaces(registry);
+            self.refuse_revoked(registry);
+        }
+        self.instances.lessor.lock().on_applied(events);
+        self.instances.keepalives.applied(registry, events);
+        // Publish a service once, also when several commands changed it.
+        let mut changed: Vec<&ServiceName> = events
+            .iter()
+            .filter_map(|event| match event {
+                Event::ServiceChanged(service) | Event::ServiceEnded(service, _) => Some(service),
+                _ => None,
+            })
+            .collect();
+        changed.sort_unstable();
+        changed.dedup();
+        self.callers
+            .views
+            .publish(registry, changed.iter().copied());
+        self.audit.applied(registry, events);
+        self.instances.keepalives.published(registry, &changed);
+        let before = std::mem::replace(&mut self.published, registry.applied().revision());
+        for service in changed {
+            self.update_reports(registry, service, before);
+        }
+        self.record_losses(registry, events);
+        self.timeline.applied(wall_clock::now_ms(), events);
+    }
+
+    fn restored(&mut self, registry: &Registry) {
+        self.refuse_revoked(registry);
+        self.audit.restored(registry);
+        self.instances.lessor.lock().restored(registry);
+        self.instances.keepalives.restored(registry);
+        self.callers.views.replace(registry);
+        let now = self.started.elapsed();
+        for service in registry.services() {
+            self.callers
+                .reports
+                .update_drains(now, service, is_served(service));
+        }
+    }
+
+    fn role_changed(&mut self, status: &ConsensusStatus) {
+        self.instances.lessor.role_changed(status);
+        self.instances.keepalives.role_changed();
+        self.instances.sources.role_changed(Instant::now(), status);
+    }
+}

@@ -1,0 +1,126 @@
+//! Opens the ports of a replica, each at the right moment of its start, and serves them.
+
+use std::io;
+use std::net::SocketAddr;
+
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::api::dns::server::DnsServer;
+use crate::api::eureka::server::EurekaServer;
+use crate::api::http::metrics::Metrics;
+use crate::api::http::routes;
+use crate::api::http::server::HttpServer;
+use crate::api::xds::server::XdsServer;
+use crate::api::{Parts, main_port};
+use crate::config::Config;
+use crate::net::addresses::Listeners;
+use crate::net::listener::Acceptor;
+use crate::node::NodeError;
+use crate::tasks::Supervisor;
+
+/// The ports beside the main one. `None`: not configured, or not open yet.
+pub(super) struct Ports {
+    acceptor: Acceptor,
+    xds: Option<XdsServer>,
+    http: Option<HttpServer>,
+    dns: Option<DnsServer>,
+    eureka: Option<EurekaServer>,
+}
+
+impl Ports {
+    /// Opens the HTTP port before the cluster exists, because a supervisor stops a process that
+    /// does not answer its probe. The xDS port is only reserved.
+    pub(super) fn open(
+        wanted: Listeners,
+        acceptor: &Acceptor,
+        stop: &CancellationToken,
+    ) -> Result<Ports, NodeError> {
+        Ok(Ports {
+            acceptor: acceptor.clone(),
+            xds: bind(wanted.xds, XdsServer::bind)?,
+            http: bind(wanted.http, |address| {
+                HttpServer::start(address, acceptor.clone(), stop.clone())
+            })?,
+            dns: None,
+            eureka: None,
+        })
+    }
+
+    /// Only a member of a cluster opens DNS and Eureka. Until then, clients ask another replica.
+    pub(super) async fn open_as_member(&mut self, config: &Config) -> Result<(), NodeError> {
+        if let Some(address) = config.listeners.dns {
+            let bound = DnsServer::bind(address).await;
+            self.dns = Some(bound.map_err(|source| NodeError::Listen { address, source })?);
+        }
+        self.eureka = bind(config.listeners.eureka, |address| {
+            EurekaServer::bind(address, config.eureka.clone())
+        })?;
+        Ok(())
+    }
+
+    /// The addresses, with the ports that the system chose.
+    pub(super) fn addresses(&self) -> Listeners {
+        Listeners {
+            xds: self.xds.as_ref().map(XdsServer::address),
+            dns: self.dns.as_ref().map(DnsServer::address),
+            eureka: self.eureka.as_ref().map(|server| server.address),
+            http: self.http.as_ref().map(HttpServer::address),
+        }
+    }
+
+    /// Serves all ports. Returns the task of the main port, which ends after `closing`.
+    pub(super) fn serve(
+        self,
+        tasks: &Supervisor,
+        parts: &Parts,
+        main: TcpListener,
+        config: &Config,
+        closing: CancellationToken,
+    ) -> JoinHandle<()> {
+        if let Some(xds) = self.xds {
+            tasks.self_stopping("xds", xds.run(self.acceptor.clone(), parts.clone()));
+        }
+        if let Some(dns) = self.dns {
+            tasks.self_stopping(
+                "dns",
+                dns.serve(parts.clone(), parts.net.admission.refusals.clone()),
+            );
+        }
+        if let Some(eureka) = self.eureka {
+            tasks.self_stopping("eureka", eureka.run(self.acceptor.clone(), parts.clone()));
+        }
+        let api = routes::api(parts.clone(), config.console.clone());
+        if let Some(http) = self.http {
+            let metrics = Metrics {
+                parts: parts.clone(),
+                dropped_log_lines: config.dropped_log_lines.clone(),
+            };
+            let mut hosts = config.http_hosts.clone();
+            let advertised = parts.cluster.peers.own().contact.address.rsplit_once(':');
+            hosts.extend(advertised.map(|(host, _)| host.to_owned()));
+            tasks.self_stopping(
+                "http",
+                http.serve(routes::http_port(api.clone(), metrics, hosts)),
+            );
+        }
+        let server = main_port::serve(
+            main,
+            self.acceptor,
+            parts.clone(),
+            routes::main_port(api),
+            closing,
+        );
+        tokio::spawn(tasks.stop_at_panic("main-port", Box::pin(server)))
+    }
+}
+
+fn bind<T>(
+    address: Option<SocketAddr>,
+    open: impl FnOnce(SocketAddr) -> io::Result<T>,
+) -> Result<Option<T>, NodeError> {
+    let opened = address
+        .map(|address| open(address).map_err(|source| NodeError::Listen { address, source }));
+    opened.transpose()
+}

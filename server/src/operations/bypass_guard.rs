@@ -1,0 +1,94 @@
+//! Refuses a teardown while the instances serve calls that no caller reports.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep_until};
+use trimtab_load::scrape::error::ScrapeError;
+use trimtab_load::scrape::{INSTANCES_MAX, probes};
+use trimtab_load::table::Table;
+use trimtab_registry::instance::Instance;
+use trimtab_registry::name::GroupName;
+use trimtab_registry::view::ServiceView;
+
+use crate::operations::Operations;
+use crate::operations::scrape::Endpoint;
+
+/// The time between the two scrapes, and the limit of each. A client gives an attempt only 2.5 s.
+const OBSERVED_FOR: Duration = Duration::from_secs(1);
+
+impl Operations {
+    /// Returns a warning if an endpoint cannot be read, or has served a few calls.
+    ///
+    /// # Errors
+    /// The reason for the refusal, with the routes.
+    pub(super) async fn check_bypass(
+        &self,
+        view: &ServiceView,
+        group: &GroupName,
+    ) -> Result<Option<String>, String> {
+        let (registry, service) = (self.cluster.raft.registry(), &view.service);
+        if registry
+            .rollouts()
+            .of(service)
+            .next()
+            .is_some_and(|rollout| rollout.plan.allow_bypass)
+        {
+            return Ok(None);
+        }
+        let instances = view.instances.iter().filter(|instance| {
+            instance.group() == group
+                && Endpoint::of(instance).err() != Some(ScrapeError::NoEndpoint)
+        });
+        let instances = Vec::from_iter(instances.take(INSTANCES_MAX));
+        let results = join_all(instances.iter().map(|instance| self.served_now(instance))).await;
+        let (mut calls, mut seconds, mut warning) = (Table::default(), 0.0, None);
+        for (instance, result) in instances.iter().zip(results) {
+            match result {
+                Ok(served) => {
+                    calls.merge(&served);
+                    seconds += OBSERVED_FOR.as_secs_f64();
+                }
+                Err(reason) => {
+                    warning = Some(format!(
+                        "the metrics of instance {} do not show whether it still gets calls: {reason}",
+                        instance.id()
+                    ))
+                }
+            }
+        }
+        if probes::unexplained(&calls, seconds) > 0.0 {
+            return Err(format!(
+                "group {group} of service {service} has served {} calls in {OBSERVED_FOR:?}, by its own \
+                 metrics: {}. Find the callers that ignore the weights, or keep old connections",
+                calls.calls(),
+                probes::busiest(&calls),
+            ));
+        }
+        Ok(warning.or_else(|| {
+            (calls.calls() > 0).then(|| {
+                format!(
+                    "group {group} has still served calls, which may be probes: {}",
+                    probes::busiest(&calls)
+                )
+            })
+        }))
+    }
+
+    async fn served_now(&self, instance: &Instance) -> Result<Table, String> {
+        let scrape = async || {
+            self.scraper
+                .on_request(instance, &[], OBSERVED_FOR)
+                .await
+                .map_err(|error| error.to_string())
+        };
+        let (started, first) = (Instant::now(), scrape().await?);
+        first.served.ok_or("they have no known series of calls")?;
+        sleep_until(started + OBSERVED_FOR).await;
+        Ok(scrape()
+            .await?
+            .since(&first)
+            .ok_or("its counters have fallen")?
+            .calls)
+    }
+}

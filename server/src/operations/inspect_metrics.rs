@@ -1,0 +1,174 @@
+//! Scrapes one instance, and says what a rollout could judge by its metrics.
+
+use tonic::Status;
+use trimtab_load::scrape::names::{Metric, Peer};
+use trimtab_load::scrape::series::Selector;
+use trimtab_load::scrape::{Scrape, probes};
+use trimtab_proto::calls::method::OTHER;
+use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse, InspectedMetric};
+use trimtab_registry::instance;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::printable::quoted;
+
+use crate::errors::from_invalid;
+use crate::operations::Operations;
+use crate::operations::principal::Principal;
+use crate::operations::scrape::{Endpoint, SCRAPE_TIMEOUT};
+
+const NO_CALLS: &str = "many exporters count from the first call on. Otherwise turn on the server \
+    metrics of Spring Boot Actuator, OpenTelemetry or gRPC, or export http_requests_total with the \
+    labels handler and code";
+const NO_ROUTES: &str = "turn on the label of the route, such as includePath. Without it, probes \
+    count as calls, and an instance needs over 2 calls a second";
+
+impl Operations {
+    pub(crate) async fn inspect_metrics(
+        &self,
+        client: Principal,
+        request: InspectMetricsRequest,
+    ) -> Result<InspectMetricsResponse, Status> {
+        let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
+        let counters = Selector::parse_all(&request.counters).map_err(from_invalid)?;
+        client.require_deployer_of(&self.cluster.raft.registry(), &name)?;
+        self.cluster.raft.operator_read_barrier().await?;
+        let (registry, wanted) = (self.cluster.raft.registry(), &request.instance_id);
+        let service = registry
+            .service(&name)
+            .ok_or_else(|| self.cluster.unknown_service(&name))?;
+        let instances = service
+            .instances()
+            .filter(|instance| wanted.is_empty() || instance.id().as_str() == wanted);
+        let instance = instances.min_by_key(|instance| {
+            (
+                Endpoint::of(instance).is_err(),
+                instance.status() != instance::Status::Ready,
+            )
+        });
+        let instance = instance.ok_or_else(|| {
+            Status::not_found(format!(
+                "service {name} has no instance {}. To list them: trimtab resolve {name}",
+                quoted(wanted)
+            ))
+        })?;
+        let unreadable = |at: String, error| {
+            Status::failed_precondition(format!(
+                "the metrics of instance {}{at} cannot be read: {error}",
+                instance.id()
+            ))
+        };
+        let endpoint = Endpoint::of(instance).map_err(|error| unreadable(String::new(), error))?;
+        let scrape = self
+            .scraper
+            .on_request(instance, &counters, SCRAPE_TIMEOUT)
+            .await;
+        let scrape = scrape.map_err(|error| unreadable(format!(" at {endpoint}"), error))?;
+        Ok(InspectMetricsResponse {
+            instance_id: instance.id().to_string(),
+            group: instance.group().to_string(),
+            endpoint: endpoint.to_string(),
+            metrics: [of_calls(&scrape), of_process(&scrape, &counters)].concat(),
+        })
+    }
+}
+
+fn of_calls(scrape: &Scrape) -> Vec<InspectedMetric> {
+    let calls = &scrape.calls;
+    let mut served = row(
+        "served calls",
+        "failures successes service",
+        scrape.served.map(|_| calls.calls().to_string()),
+        NO_CALLS,
+    );
+    let Some(series) = scrape.served.filter(|_| calls.calls() > 0) else {
+        return vec![
+            served,
+            row(
+                "latency",
+                "latency",
+                None,
+                "it needs a served call that is no probe",
+            ),
+        ];
+    };
+    served.advice = format!("from {}. Most: {}", series.count, probes::busiest(calls));
+    let routes = calls
+        .methods()
+        .filter(|(route, _)| route.as_ref() != OTHER)
+        .count();
+    let all = scrape.since(&Scrape::default()).unwrap_or_default();
+    let micros: f64 = all.calls.rows().map(|row| row.sums.micros as f64).sum();
+    let mean = (micros > 0.0).then(|| format!("{:.1} ms", micros / 1e3 / calls.calls() as f64));
+    vec![
+        served,
+        row(
+            "routes",
+            "failures successes latency",
+            (routes > 0).then(|| routes.to_string()),
+            NO_ROUTES,
+        ),
+        row(
+            "latency",
+            "latency",
+            mean,
+            &format!("turn on {}, with the same routes", series.sum),
+        ),
+    ]
+}
+
+fn of_process(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> {
+    let value = |metric| {
+        scrape.metrics.get(&metric).map(|value| match metric {
+            Metric::Cpu => format!("{value:.1} s"),
+            Metric::Memory => format!("{:.0} MB", value / 1e6),
+            _ => format!("{value:.0}"),
+        })
+    };
+    let known = |metric: Metric, signal| {
+        let advice = format!(
+            "turn on {}, if your exporter has it",
+            Vec::from_iter(metric.series()).join(" or ")
+        );
+        row(metric.noun(), signal, value(metric), &advice)
+    };
+    let mut rows = vec![known(Metric::Cpu, "cpu")];
+    if value(Metric::Compiler).and(value(Metric::Cpu)).is_some() {
+        "it is not judged while a new JVM compiles".clone_into(&mut rows[0].advice);
+    }
+    let outgoing = Peer::ALL
+        .map(Metric::Outgoing)
+        .into_iter()
+        .filter(|metric| value(*metric).is_some());
+    rows.extend(outgoing.map(|metric| known(metric, "outgoing-calls")));
+    if rows.len() == 1 {
+        let advice = "turn on the client metrics of Spring Boot, OpenTelemetry or gRPC, or name your own with --counter";
+        rows.push(row("outgoing calls", "outgoing-calls", None, advice));
+    }
+    rows.extend(Metric::LEVELS.map(|metric| known(metric, "growth")));
+    let named = counters.iter().enumerate();
+    rows.extend(named.map(|(index, counter)| {
+        let mut row = row(
+            &counter.series,
+            "counters",
+            value(Metric::Named(index)),
+            "no series has this name",
+        );
+        if row.found == "0" {
+            row.advice = "nothing is counted yet, or no series has these labels".to_owned();
+        }
+        row
+    }));
+    rows
+}
+
+fn row(name: &str, signals: &str, found: Option<String>, if_missing: &str) -> InspectedMetric {
+    InspectedMetric {
+        name: name.to_owned(),
+        signals: signals.split(' ').map(str::to_owned).collect(),
+        advice: if found.is_none() {
+            if_missing.to_owned()
+        } else {
+            String::new()
+        },
+        found: found.unwrap_or_default(),
+    }
+}

@@ -1,0 +1,183 @@
+//! The client of a change, and the check that a deployer or a source changes only its own services.
+
+use std::sync::Arc;
+
+use tonic::Status;
+use trimtab_registry::command::{Command, SteerRollout, Target};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::rejection::RolloutRefusal;
+use trimtab_registry::rollout::Rollout;
+use trimtab_registry::state::Registry;
+use trimtab_registry::text::Identity;
+
+use crate::auth::client_connection::ClientConnection;
+use crate::errors::from_rejection;
+use crate::operations::Operations;
+
+/// The client that requests a change. The default is the replica itself.
+#[derive(Debug, Default)]
+pub(crate) struct Principal {
+    identity: Identity,
+    /// Set if the client is a deployer, or a source that may deploy.
+    deployer: Option<Arc<ClientConnection>>,
+}
+
+impl Principal {
+    /// The client that sent a request.
+    pub(crate) fn of(extensions: &http::Extensions) -> Result<Principal, Status> {
+        let client = ClientConnection::of(extensions)?;
+        let is_limited = client.deployed_services().is_some() || client.deploying_source.is_some();
+        Ok(Principal {
+            identity: client.proven()?,
+            deployer: is_limited.then_some(client),
+        })
+    }
+
+    /// Refuses a deployer of other services.
+    pub(super) fn require_deployer_of(
+        &self,
+        registry: &Registry,
+        service: &ServiceName,
+    ) -> Result<(), Status> {
+        self.deployer
+            .iter()
+            .try_for_each(|deployer| require_owner(deployer, registry, service, ""))
+    }
+
+    /// What its certificate proved, for the history.
+    pub(super) fn identity(&self) -> Identity {
+        self.identity.clone()
+    }
+}
+
+impl Operations {
+    /// As [`Operations::decide`], for the commands that deployers may send too.
+    pub(super) async fn decide_for(
+        &self,
+        client: &Principal,
+        mut command: Command,
+        dry_run: bool,
+    ) -> Result<Outcome, Status> {
+        if let Some(deployer) = &client.deployer {
+            // A follower may not know a rollout that has just started.
+            self.cluster.raft.operator_read_barrier().await?;
+            authorize(deployer, &self.cluster.raft.registry(), &mut command)?;
+        }
+        self.decide(command, dry_run).await
+    }
+}
+
+/// Checks the services that a command names, and those that it reaches through a rollout.
+fn authorize(
+    deployer: &ClientConnection,
+    registry: &Registry,
+    command: &mut Command,
+) -> Result<(), Status> {
+    if deployer.deploying_source.is_some() && !is_for_sources(command) {
+        let message = format!(
+            "{} may only run rollouts, switches and teardowns",
+            deployer.name()
+        );
+        return Err(deployer.refusal("Change", None, message));
+    }
+    let alone = |service: &ServiceName| require_owner(deployer, registry, service, "");
+    let with_rollout = |service: &ServiceName, rollout: Option<&Arc<Rollout>>| {
+        alone(service)?;
+        let why = format!(", which is in one rollout with {service}");
+        let mut canaries = rollout.into_iter().flat_map(|rollout| &rollout.canaries);
+        canaries.try_for_each(|canary| require_owner(deployer, registry, &canary.service, &why))
+    };
+    // A change of weights ends a live rollout for all its services, and may roll them back.
+    let weights = |service: &ServiceName| with_rollout(service, registry.rollouts().live(service));
+    match command {
+        Command::Shift(asked) => asked
+            .shifts
+            .iter()
+            .try_for_each(|shift| match shift.target {
+                Target::Keep => alone(&shift.service),
+                _ => weights(&shift.service),
+            }),
+        Command::Rollback(asked) => asked
+            .targets
+            .iter()
+            .try_for_each(|one| weights(&one.service)),
+        Command::StartRollout(asked) => asked
+            .canaries
+            .iter()
+            .try_for_each(|one| weights(&one.service)),
+        Command::SteerRollout(asked) => {
+            // An abort also takes back a rollout that has ended.
+            let newest = registry.rollouts().of(&asked.service).next();
+            with_rollout(&asked.service, newest)?;
+            // The id that is added next would count as the name of a release.
+            let checked = newest.map_or(Ok(()), |newest| registry.check_release(newest, asked));
+            checked.map_err(|refusal| from_rejection(refusal.into()))?;
+            pin_rollout(asked, newest.map(Arc::as_ref))
+        }
+        Command::Teardown(asked) => alone(&asked.service),
+        Command::AdjustInstance(asked) => alone(&asked.service),
+        _ => Err(Status::permission_denied(format!(
+            "{} cannot make this change: it needs operator/NAME",
+            deployer.name()
+        ))),
+    }
+}
+
+fn is_for_sources(command: &Command) -> bool {
+    match command {
+        Command::Shift(asked) => asked.shifts.iter().all(|shift| {
+            matches!(shift.target, Target::SwitchTo(_))
+                && shift.policy.is_none()
+                && shift.rules.is_none()
+        }),
+        Command::StartRollout(_) | Command::SteerRollout(_) | Command::Teardown(_) => true,
+        _ => false,
+    }
+}
+
+/// `why` continues the message of a refusal.
+fn require_owner(
+    client: &ClientConnection,
+    registry: &Registry,
+    name: &ServiceName,
+    why: &str,
+) -> Result<(), Status> {
+    let Some(source) = &client.deploying_source else {
+        return client.require_deployer_of(name, why);
+    };
+    let instances = || {
+        registry
+            .service(name)
+            .into_iter()
+            .flat_map(|service| service.instances())
+    };
+    let problem = if registry
+        .allowed_in(name)
+        .iter()
+        .any(|from| from.source != *source)
+    {
+        "it allows another source"
+    } else if instances().any(|instance| instance.origin().is_none()) {
+        "it has instances with a lease"
+    } else if instances().next().is_none() {
+        "it has no instances"
+    } else {
+        return Ok(());
+    };
+    let message = format!("source {source} may not change {name}{why}: {problem}");
+    Err(client.refusal("Change", Some(name.as_str()), message))
+}
+
+/// Keeps a request from steering a rollout that starts after the check.
+fn pin_rollout(asked: &mut SteerRollout, checked: Option<&Rollout>) -> Result<(), Status> {
+    let refusal = match checked.map(|rollout| rollout.id) {
+        Some(id) if asked.expected_id.is_none_or(|expected| expected <= id) => {
+            asked.expected_id.get_or_insert(id);
+            return Ok(());
+        }
+        Some(_) => RolloutRefusal::Changed,
+        None => RolloutRefusal::NoneOfService(asked.service.clone()),
+    };
+    Err(from_rejection(refusal.into()))
+}

@@ -1,0 +1,125 @@
+//! Sends the instant queries of rollouts to Prometheus's HTTP API, within limits on time and size.
+
+use std::time::Duration;
+
+use http::header::{CONTENT_TYPE, USER_AGENT};
+use http::{Request, StatusCode, Uri};
+use http_body_util::{BodyExt as _, Limited};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use trimtab_registry::printable::is_printable;
+use trimtab_rollout::QueryTarget;
+
+use crate::net::http_client::{send, with_causes};
+
+/// The time limit of both queries of a window, with the wait for their turn.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An answer with one value has some hundred bytes.
+const ANSWER_BYTES_MAX: usize = 64 << 10;
+
+/// The most characters of an error of Prometheus that get into a verdict.
+const ERROR_LENGTH_MAX: usize = 200;
+
+/// Each takes one of the files that the replica keeps for itself.
+const REQUESTS_MAX: usize = 4;
+
+#[derive(Debug)]
+pub(super) struct Prometheus {
+    url: Uri,
+    requests: Semaphore,
+}
+
+impl Prometheus {
+    pub(super) fn new(url: Uri) -> Self {
+        let requests = Semaphore::new(REQUESTS_MAX);
+        Self { url, requests }
+    }
+
+    /// The values of the canary and its control. `None`: the query has returned nothing, or NaN.
+    pub(super) async fn ask(&self, target: &QueryTarget) -> Result<[Option<f64>; 2], String> {
+        let [(_, canary), (_, control)] = &target.requests;
+        let both = async {
+            let _permit = self.requests.acquire().await;
+            let at_ms = target.at_ms;
+            Ok([
+                self.query(canary, at_ms).await?,
+                self.query(control, at_ms).await?,
+            ])
+        };
+        let late = |_| Err(format!("Prometheus has not answered within {TIMEOUT:?}"));
+        timeout(TIMEOUT, both).await.unwrap_or_else(late)
+    }
+
+    async fn query(&self, promql: &str, at_ms: u64) -> Result<Option<f64>, String> {
+        let form = format!(
+            "query={}&time={}.{:03}&timeout={}",
+            utf8_percent_encode(promql, NON_ALPHANUMERIC),
+            at_ms / 1_000,
+            at_ms % 1_000,
+            TIMEOUT.as_secs(),
+        );
+        let request = Request::post(&self.url)
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .header(USER_AGENT, "trimtab");
+        let (head, body) = send(request.body(form).map_err(with_causes)?)
+            .await?
+            .into_parts();
+        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        let body = body.map_err(|error| {
+            format!("its answer cannot be read, or has over {ANSWER_BYTES_MAX} bytes: {error}")
+        })?;
+        value(head.status, &body.to_bytes())
+    }
+}
+
+fn value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, String> {
+    let answer: Value = serde_json::from_slice(body).unwrap_or_default();
+    if let Some(error) = answer["error"].as_str() {
+        let printable = error.chars().filter(|character| is_printable(*character));
+        return Err(printable.take(ERROR_LENGTH_MAX).collect());
+    }
+    let result = &answer["data"]["result"];
+    let series = result.as_array().map_or(&[][..], Vec::as_slice);
+    let pair = match (answer["data"]["resultType"].as_str(), series) {
+        (Some("scalar"), _) => result,
+        (Some("vector"), []) => return Ok(None),
+        (Some("vector"), [only]) => &only["value"],
+        (Some(_), _) => return Err("it must return one value. Put sum() around it".to_owned()),
+        (None, _) => {
+            return Err(format!(
+                "the answer with the status {status} is not one of Prometheus's API"
+            ));
+        }
+    };
+    match pair[1].as_str().and_then(|text| text.parse::<f64>().ok()) {
+        // A window without calls gives 0 / 0, or rarely another number divided by 0.
+        Some(value) if !value.is_finite() => Ok(None),
+        Some(value @ 0.0..) => Ok(Some(value)),
+        _ => Err("its value must be a number of at least 0".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_finite_number_is_a_value() {
+        let read = |kind: &str, result: &str| {
+            let body = format!(r#"{{"data":{{"resultType":"{kind}","result":{result}}}}}"#);
+            value(StatusCode::OK, body.as_bytes()).map_err(drop)
+        };
+        assert_eq!(read("vector", r#"[{"value":[1,"0.5"]}]"#), Ok(Some(0.5)));
+        assert_eq!(read("scalar", r#"[1,"2"]"#), Ok(Some(2.0)));
+        assert_eq!(read("vector", "[]"), Ok(None));
+        assert_eq!(read("scalar", r#"[1,"NaN"]"#), Ok(None));
+        assert_eq!(read("scalar", r#"[1,"+Inf"]"#), Ok(None));
+        assert_eq!(read("scalar", r#"[1,"-1"]"#), Err(()));
+        assert_eq!(read("vector", "[{},{}]"), Err(()));
+        assert_eq!(read("matrix", "[]"), Err(()));
+        assert!(value(StatusCode::OK, b"<html>").is_err());
+    }
+}

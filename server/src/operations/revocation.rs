@@ -1,0 +1,186 @@
+//! Revoked identities: checks before they are changed, and their list for operators and clients.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tonic::Status;
+use trimtab_proto::v1::{
+    ConnectedClient, ListRevokedResponse, Revocation, RevokeRequest, RevokeResponse,
+};
+use trimtab_registry::command::{Change, Command, Revoke};
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::rejection::Invalid;
+use trimtab_registry::text::{Actor, Author, Identity, Reason};
+use trimtab_tls::Role;
+
+use crate::convert;
+use crate::errors::{from_invalid, unexpected_outcome};
+use crate::monitor::clients;
+use crate::operations::Operations;
+use crate::wall_clock;
+
+/// Maximum number of removed instances that an answer names.
+const INSTANCES_MAX: usize = 100;
+
+/// A revocation does not wait longer for the other replicas to count connections.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Operations {
+    /// Revokes an identity, or accepts it again.
+    pub(crate) async fn revoke(
+        &self,
+        client: Identity,
+        request: RevokeRequest,
+    ) -> Result<RevokeResponse, Status> {
+        let mut identities = identities(&request.identity)?;
+        if !request.restore {
+            identities = with_role(self, identities)?;
+            for identity in &identities {
+                refuse_member(self, identity)?;
+            }
+        }
+        let change = Change {
+            author: Author {
+                actor: Actor::parse(&request.actor).map_err(from_invalid)?,
+                identity: client,
+            },
+            reason: Reason::parse(&request.reason).map_err(from_invalid)?,
+            at_ms: wall_clock::now_ms(),
+            // An operator could have registered instances of any service to escape.
+            force: request.force
+                || identities
+                    .iter()
+                    .any(|identity| is_operator(self, identity)),
+            ..Change::default()
+        };
+        let is_replica = identities.iter().any(|identity| is_replica(self, identity));
+        let connections = if request.restore {
+            0
+        } else {
+            count_connections(self, &identities).await
+        };
+        let command = Command::Revoke(Revoke {
+            identities,
+            restore: request.restore,
+            change,
+        });
+        match self.cluster.raft.propose(command).await? {
+            Outcome::Revoked { changed, removed } => {
+                let instances = removed.iter().take(INSTANCES_MAX);
+                let instances = instances.map(|key| format!("{}/{}", key.service, key.instance));
+                Ok(RevokeResponse {
+                    changed,
+                    connections,
+                    instance_count: removed.len() as u32,
+                    instances: instances.collect(),
+                    is_replica,
+                })
+            }
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    /// The revoked identities.
+    pub(crate) async fn list_revoked(&self) -> Result<ListRevokedResponse, Status> {
+        self.cluster.raft.operator_read_barrier().await?;
+        let registry = self.cluster.raft.registry();
+        let revoked = registry.revoked().iter();
+        let revoked = revoked.map(|(identity, change)| Revocation {
+            identity: identity.to_string(),
+            change: Some(convert::cluster_change(change)),
+        });
+        Ok(ListRevokedResponse {
+            revoked: revoked.collect(),
+        })
+    }
+}
+
+/// Reads an identity. Several DNS names are several identities, because a certificate with one of
+/// them is enough.
+fn identities(text: &str) -> Result<Vec<Identity>, Status> {
+    let identity = Identity::parse(text).map_err(from_invalid)?;
+    let names = match text.strip_prefix("dns:") {
+        Some(names) => names.split(',').map(|name| {
+            let name = name.to_ascii_lowercase();
+            format!("dns:{name}")
+        }),
+        None if text.contains("://") => return Ok(vec![identity]),
+        None => {
+            let rule = "must be an identity such as spiffe://trimtab/operator/ann or dns:cart.corp";
+            return Err(from_invalid(Invalid::new("identity", text, rule)));
+        }
+    };
+    names
+        .map(|name| Identity::parse(&name).map_err(from_invalid))
+        .collect()
+}
+
+/// The connections of identities to all replicas. Only those to this replica, if another one hangs.
+async fn count_connections(operations: &Operations, identities: &[Identity]) -> u32 {
+    let clients = match timeout(COUNT_TIMEOUT, clients::of_all(&operations.monitor, false)).await {
+        Ok(all) => all.clients,
+        Err(_) => clients::own(&operations.monitor, false).clients,
+    };
+    let is_meant = |client: &&ConnectedClient| {
+        let found = Identity::parse(&client.identity);
+        let is_revoked = |name: &str| identities.iter().any(|revoked| revoked.as_str() == name);
+        found.is_ok_and(|identity| identity.names().any(|name| is_revoked(&name)))
+    };
+    clients
+        .iter()
+        .filter(is_meant)
+        .map(|client| client.connections)
+        .sum()
+}
+
+/// The identities that have a role here. A certificate is accepted because of one of them. Without
+/// any, a misspelled identity would seem to be revoked.
+fn with_role(operations: &Operations, identities: Vec<Identity>) -> Result<Vec<Identity>, Status> {
+    let Some(tls) = operations.net.tls.as_deref() else {
+        return Ok(identities);
+    };
+    let has_role = |identity: &Identity| tls.roles.role(&identity.as_str().into()).is_some();
+    let (accepted, others): (Vec<_>, Vec<_>) = identities.into_iter().partition(has_role);
+    match others.first().filter(|_| accepted.is_empty()) {
+        None => Ok(accepted),
+        Some(identity) => Err(Status::failed_precondition(format!(
+            "no replica accepts a certificate of {identity} anyway. `trimtab auth callers` shows the identities of connected clients"
+        ))),
+    }
+}
+
+fn is_replica(operations: &Operations, identity: &Identity) -> bool {
+    let tls = operations.net.tls.as_deref();
+    let role = tls.and_then(|tls| tls.roles.role(&identity.as_str().into()));
+    matches!(role, Some(Role::Replica(_)))
+}
+
+fn is_operator(operations: &Operations, identity: &Identity) -> bool {
+    let tls = operations.net.tls.as_deref();
+    let role = tls.and_then(|tls| tls.roles.role(&identity.as_str().into()));
+    matches!(role, Some(Role::Operator(_) | Role::Replica(_)))
+}
+
+/// Refuses to revoke members: without connections they could not take part in Raft.
+fn refuse_member(operations: &Operations, identity: &Identity) -> Result<(), Status> {
+    let Some(tls) = operations.net.tls.as_deref() else {
+        return Ok(());
+    };
+    let status = operations.cluster.raft.status();
+    let members = &status.borrow().members.membership;
+    let own = Identity::parse(tls.credentials.current().identity().as_str());
+    let is_own = own.is_ok_and(|own| own.names().any(|name| name == identity.as_str()));
+    let own_role = tls.roles.role(tls.credentials.current().identity());
+    Err(Status::failed_precondition(
+        match tls.roles.role(&identity.as_str().into()) {
+            Some(Role::Replica(Some(id))) if members.get(id).is_some() => format!(
+                "{identity} belongs to replica {id}, which is a member. First remove it: trimtab cluster remove {id}"
+            ),
+            Some(Role::Replica(_)) if own_role == Some(Role::Replica(None)) => {
+                "all replicas have the same identity. To refuse a certificate, give them another CA: docs/guides/certificates.md".to_owned()
+            }
+            _ if is_own => format!("{identity} is also in the certificate of this replica"),
+            _ => return Ok(()),
+        },
+    ))
+}

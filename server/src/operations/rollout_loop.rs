@@ -1,0 +1,220 @@
+//! Runs the rollout controller while this replica leads: polls all replicas, scrapes instances,
+//! sends queries, and proposes the moves. The decisions are in the crate `trimtab-rollout`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rand::seq::SliceRandom as _;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
+use tonic::Status;
+use tracing::{debug, info};
+use trimtab_load::scrape::Scrape;
+use trimtab_load::scrape::error::ScrapeError;
+use trimtab_proto::eureka;
+use trimtab_proto::internal::v1::TablePeriod;
+use trimtab_proto::v1::{ChangeOptions, DescribeRequest, Severity, TeardownRequest};
+use trimtab_registry::command::{Command, MoveRollout};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::Move;
+use trimtab_registry::state::Registry;
+use trimtab_rollout::{Controller, Decision, QueryTarget, ScrapeTarget, TICK};
+
+use crate::operations::Operations;
+use crate::operations::principal::Principal;
+use crate::operations::prometheus::Prometheus;
+use crate::tasks::{joined, ticks};
+use crate::wall_clock;
+
+/// How long a replica has to answer a poll. Shorter than a tick, so that intervals keep their
+/// length.
+const POLL_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The scrapes in progress. Each ends with its time and its result.
+type Scrapes = JoinSet<(ScrapeTarget, Duration, Result<Scrape, ScrapeError>)>;
+
+/// Removes the analysis when the term ends, and also after a panic, which may have left it half
+/// updated. The next one begins at the last checkpoints, as that of a new leader does.
+struct EndAnalysis(Arc<Mutex<Option<Controller>>>);
+
+impl Drop for EndAnalysis {
+    fn drop(&mut self) {
+        *self.0.lock() = None;
+    }
+}
+
+/// Runs for one term of this replica as the leader.
+pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
+    *operations.monitor.analysis.lock() = Some(Controller::new(term));
+    let _end = EndAnalysis(Arc::clone(&operations.monitor.analysis));
+    let mut ticks = ticks(TICK);
+    // Tasks of their own, so that a slow commit or teardown does not delay the analysis.
+    let (mut tasks, mut scrapes) = (JoinSet::new(), Scrapes::new());
+    let prometheus = Arc::new(Prometheus::new(operations.prometheus.url.clone()));
+    loop {
+        ticks.tick().await;
+        while tasks.try_join_next().map(joined).is_some() {}
+        for target in due_queries(&operations) {
+            let (prometheus, controller) = (
+                Arc::clone(&prometheus),
+                Arc::clone(&operations.monitor.analysis),
+            );
+            tasks.spawn(async move {
+                let result = prometheus.ask(&target).await;
+                if let Some(controller) = controller.lock().as_mut() {
+                    controller.add_answer(&target, result);
+                }
+            });
+        }
+        for decision in tick(&operations, term, &mut scrapes).await {
+            let operations = operations.clone();
+            match decision {
+                Decision::Move(command) => tasks.spawn(propose(operations, command)),
+                Decision::TearDown { id, service, group } => {
+                    let request = TeardownRequest {
+                        service: service.to_string(),
+                        group: group.to_string(),
+                        ..TeardownRequest::default()
+                    };
+                    tasks.spawn(tear_down(operations, id, request))
+                }
+            };
+        }
+    }
+}
+
+async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<Decision> {
+    let registry = operations.cluster.raft.registry();
+    let services = match operations.monitor.analysis.lock().as_mut() {
+        Some(controller) => controller.tick(&registry, &operations.monitor.history_of_calls()),
+        None => return Vec::new(),
+    };
+    if registry.rollouts().open().len() == 0 {
+        return Vec::new();
+    }
+    let (poll, behind) = tokio::join!(
+        operations
+            .callers
+            .poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT),
+        with_eureka_callers_behind(operations, &registry, &services)
+    );
+    let (controller, now_ms) = (
+        Arc::clone(&operations.monitor.analysis),
+        wall_clock::now_ms(),
+    );
+    let scraped = Vec::from_iter(std::iter::from_fn(|| scrapes.try_join_next()).filter_map(joined));
+    let judge = move || {
+        let mut controller = controller.lock();
+        // This thread cannot be cancelled, so it may run when the next term has begun.
+        let controller = controller
+            .as_mut()
+            .filter(|controller| controller.term() == term)?;
+        controller.await_callers(&registry, &behind);
+        for (target, at, result) in scraped {
+            controller.add_scrape(&target, at, result);
+        }
+        Some((
+            controller.scrape_targets(&registry),
+            controller.judge(&registry, &poll, now_ms),
+        ))
+    };
+    let (mut targets, decisions) = joined(spawn_blocking(judge).await)
+        .flatten()
+        .unwrap_or_default();
+    // If scrapes must be skipped, they are not always those of the same instances.
+    targets.shuffle(&mut rand::rng());
+    for mut target in targets {
+        let (scraper, started) = (Arc::clone(&operations.scraper), operations.cluster.started);
+        scrapes.spawn(async move {
+            let result = scraper.for_rollout(&mut target).await;
+            (target, started.elapsed(), result)
+        });
+    }
+    decisions
+}
+
+fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
+    let (registry, queries) = (
+        operations.cluster.raft.registry(),
+        &operations.prometheus.queries,
+    );
+    match operations.monitor.analysis.lock().as_mut() {
+        Some(controller) => controller.due_queries(&registry, queries, wall_clock::now_ms()),
+        None => Vec::new(),
+    }
+}
+
+/// The services whose Eureka callers have not confirmed a recent change. A later caller raises an
+/// alarm.
+async fn with_eureka_callers_behind(
+    operations: &Operations,
+    registry: &Registry,
+    services: &[ServiceName],
+) -> Vec<ServiceName> {
+    let recent = services.iter().filter_map(|name| {
+        let newest = registry.service(name)?.history().next()?;
+        let age = Duration::from_millis(wall_clock::now_ms().abs_diff(newest.at_ms));
+        (age < eureka::CONFIRMS_WITHIN).then(|| (name.clone(), newest.revision.0))
+    });
+    let (mut recent, revisions): (Vec<_>, Vec<_>) = recent.unzip();
+    if recent.is_empty() || operations.net.listeners.eureka.is_none() {
+        return Vec::new();
+    }
+    if let Ok(acks) = timeout(
+        POLL_TIMEOUT,
+        operations.callers.ack_collector.count(&recent, revisions),
+    )
+    .await
+    {
+        recent.retain(|service| acks.count(service).lowest_behind_by_eureka.is_some());
+    }
+    recent
+}
+
+async fn propose(operations: Arc<Operations>, command: MoveRollout) {
+    let (rollout, to, reason) = (command.id.0, command.to, command.finding.message.clone());
+    match operations
+        .cluster
+        .raft
+        .propose(Command::MoveRollout(command))
+        .await
+    {
+        Ok(_) if to == Move::Stay => {}
+        Ok(_) => info!(rollout, ?to, reason, "rollout moved"),
+        Err(error) => debug!(rollout, ?to, %error, "rollout not moved yet"),
+    }
+}
+
+async fn tear_down(operations: Arc<Operations>, id: Revision, mut request: TeardownRequest) {
+    request.options = Some(ChangeOptions {
+        actor: format!("rollout {id}"),
+        reason: "the time of --teardown-after is over".to_owned(),
+        ..ChangeOptions::default()
+    });
+    if let Err(refusal) = tear_down_if_healthy(&operations, request).await
+        && let Some(controller) = operations.monitor.analysis.lock().as_mut()
+    {
+        controller.teardown_refused(id, refusal.message());
+    }
+}
+
+/// No operator watches this teardown. So it keeps the way back while the service has a problem.
+async fn tear_down_if_healthy(
+    operations: &Operations,
+    request: TeardownRequest,
+) -> Result<(), Status> {
+    let service = request.service.clone();
+    let described = operations
+        .monitor
+        .describe(DescribeRequest { service })
+        .await?;
+    let mut alarms = described.alarms.iter();
+    if let Some(alarm) = alarms.find(|alarm| alarm.severity() != Severity::Warning) {
+        let reason = format!("the service has an alarm: {}", alarm.message);
+        return Err(Status::failed_precondition(reason));
+    }
+    operations.teardown(Principal::default(), request).await?;
+    Ok(())
+}

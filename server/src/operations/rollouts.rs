@@ -1,0 +1,115 @@
+//! Starts and steers rollouts.
+
+use tonic::Status;
+use trimtab_proto::v1::{
+    self, StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest, SteerRolloutResponse,
+};
+use trimtab_registry::command::Command;
+use trimtab_registry::outcome::{Outcome, Routed};
+
+use crate::convert;
+use crate::errors::{from_invalid, unexpected_outcome};
+use crate::operations::Operations;
+use crate::operations::changes::{is_dry_run, routed};
+use crate::operations::error_rate_guard;
+use crate::operations::principal::Principal;
+use crate::wall_clock;
+
+impl Operations {
+    /// Starts a rollout, or joins the one with the same canaries.
+    pub(crate) async fn start_rollout(
+        &self,
+        client: Principal,
+        request: StartRolloutRequest,
+    ) -> Result<StartRolloutResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command = convert::start_rollout(request, client.identity(), wall_clock::now_ms())
+            .map_err(from_invalid)?;
+        trimtab_rollout::check_queries(&command.plan, &self.prometheus.queries)
+            .map_err(from_invalid)?;
+        let unmoved = command
+            .canaries
+            .iter()
+            .find_map(|canary| self.instances.eureka_bridge.lock().unmoved(&canary.service));
+        if let Some(reason) = unmoved {
+            return Err(Status::failed_precondition(format!(
+                "{reason}, and a rollout cannot judge them. Move or stop them first"
+            )));
+        }
+        let outcome = self
+            .decide_for(&client, Command::StartRollout(command), dry_run)
+            .await?;
+        let signals = match &outcome {
+            Outcome::Rollout { rollout, .. } => trimtab_rollout::signal_rules(&rollout.plan),
+            _ => Vec::new(),
+        };
+        let (mut rollout, joined, outcome) = self.describe_outcome(outcome).await?;
+        self.monitor.warn_of_dns_callers(&mut rollout).await;
+        Ok(StartRolloutResponse {
+            rollout: Some(rollout),
+            joined,
+            signals,
+            changes: routed(&outcome).1,
+            warnings: outcome.warnings,
+            dry_run,
+        })
+    }
+
+    /// Pauses, resumes, promotes or aborts a rollout.
+    pub(crate) async fn steer_rollout(
+        &self,
+        client: Principal,
+        request: SteerRolloutRequest,
+    ) -> Result<SteerRolloutResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command = convert::steer_rollout(request, client.identity(), wall_clock::now_ms())
+            .map_err(from_invalid)?;
+        let before = self.cluster.raft.registry();
+        let outcome = self
+            .decide_for(&client, Command::SteerRollout(command), dry_run)
+            .await?;
+        let (rollout, _, mut outcome) = self.describe_outcome(outcome).await?;
+        let warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
+        outcome.warnings.extend(warnings);
+        Ok(SteerRolloutResponse {
+            rollout: Some(rollout),
+            changes: routed(&outcome).1,
+            warnings: outcome.warnings,
+            dry_run,
+        })
+    }
+
+    async fn describe_outcome(
+        &self,
+        outcome: Outcome,
+    ) -> Result<(v1::Rollout, bool, Routed), Status> {
+        let Outcome::Rollout {
+            rollout,
+            joined,
+            routed,
+        } = outcome
+        else {
+            return Err(unexpected_outcome(&outcome));
+        };
+        let registry = self.cluster.raft.registry();
+        let described = self
+            .monitor
+            .describe_rollouts(&registry, &[&rollout], None)
+            .await;
+        let mut described = described.into_iter().next().unwrap_or_default();
+        // After a dry run, the registry does not have the new weights.
+        for change in routed
+            .changes
+            .iter()
+            .filter(|change| change.revision.0 == 0)
+        {
+            let mut targets = rollout.canaries.iter().zip(&mut described.targets);
+            if let Some((canary, target)) =
+                targets.find(|(canary, _)| canary.service == change.service)
+            {
+                target.basis_points = change.after.weights.get(&canary.group);
+            }
+        }
+        Ok((described, joined, routed))
+    }
+}

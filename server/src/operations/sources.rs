@@ -1,0 +1,50 @@
+//! Allows a source to fill a service, and removes the instances of a source.
+
+use tonic::Status;
+use trimtab_proto::v1::{AllowSourceRequest, RemoveSourceRequest, SourceChange};
+use trimtab_registry::command::Command;
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::text::Identity;
+
+use crate::convert;
+use crate::errors::{from_invalid, unexpected_outcome};
+use crate::operations::Operations;
+use crate::operations::changes::is_dry_run;
+use crate::wall_clock;
+
+impl Operations {
+    /// Allows or denies a namespace in a service.
+    pub(crate) async fn allow_source(
+        &self,
+        client: Identity,
+        request: AllowSourceRequest,
+    ) -> Result<SourceChange, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command = convert::allow_source(request, client, wall_clock::now_ms());
+        let command = Command::AllowSource(command.map_err(from_invalid)?);
+        self.change_source(command, dry_run).await
+    }
+
+    /// Removes the instances of a source.
+    pub(crate) async fn remove_source(
+        &self,
+        client: Identity,
+        request: RemoveSourceRequest,
+    ) -> Result<SourceChange, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command = convert::remove_source(request, client, wall_clock::now_ms());
+        let command = Command::RemoveSource(command.map_err(from_invalid)?);
+        self.change_source(command, dry_run).await
+    }
+
+    async fn change_source(&self, command: Command, dry_run: bool) -> Result<SourceChange, Status> {
+        match self.decide(command, dry_run).await? {
+            Outcome::SourceChanged { changed, removed } => Ok(SourceChange {
+                changed,
+                removed,
+                dry_run,
+            }),
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+}
