@@ -122,7 +122,11 @@ impl GlobalArgs {
 
     /// A client of the registry, for a process that calls services or is an instance.
     pub(crate) fn client(&self, name: impl Into<String>) -> Result<Client, CliError> {
-        let mut client = Client::builder().name(name);
+        self.build_client(Client::builder().name(name))
+    }
+
+    /// Adds the endpoints and the certificate of these flags to a client.
+    pub(crate) fn build_client(&self, mut client: trimtab_client::ClientBuilder) -> Result<Client, CliError> {
         if let Some(directory) = self.tls_dir() {
             client = client.tls_dir(directory);
         }

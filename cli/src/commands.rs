@@ -3,6 +3,7 @@
 pub(crate) mod auth;
 pub(crate) mod canary;
 pub(crate) mod cert;
+pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod completions;
 pub(crate) mod console;

@@ -5,7 +5,10 @@ use clap::Command;
 const GROUPS: &[(&str, &str)] = &[
     ("Ship a release", "rollout rollback teardown"),
     ("Move calls by hand", "canary switch shift rules policy"),
-    ("Inspect", "status console services history resolve watch"),
+    (
+        "Inspect",
+        "status check console services history resolve watch",
+    ),
     ("Connect programs", "run register wait instance source xds"),
     (
         "Run the registry",

@@ -30,7 +30,7 @@ use crate::args::GlobalArgs;
 use crate::commands::run as run_command;
 use crate::commands::wait as wait_command;
 use crate::commands::{
-    auth, canary, cert, cluster, completions, console, demo, forget, history, instance, man,
+    auth, canary, cert, check, cluster, completions, console, demo, forget, history, instance, man,
     policy, register, reroute, resolve, rollback, rollout, rules, serve, services, shift, snapshot,
     source, status, switch, teardown, watch, xds,
 };
@@ -62,6 +62,9 @@ enum Command {
     /// Show alarms, and the intended and real share of calls of each group
     #[command(after_help = status::EXAMPLES)]
     Status(status::StatusArgs),
+    /// Verify the setup of the registry or of a service, and say how to repair it
+    #[command(after_help = check::EXAMPLES)]
+    Check(check::CheckArgs),
     /// Open the web console in a browser
     #[command(after_help = console::EXAMPLES)]
     Console(console::ConsoleArgs),
@@ -214,6 +217,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
     }
     match &cli.command {
         Command::Serve(command) => serve::run(command, &cli.global, output).await,
+        Command::Check(args) => check::run(args, &context()?).await,
         Command::Status(args) => status::run(args, &context()?).await,
         Command::Console(args) => console::run(args, &cli.global, output).await,
         Command::Services => services::run(&context()?).await,

@@ -150,7 +150,7 @@ impl RegistrationBuilder {
     }
 
     /// Names its Prometheus endpoint: `/PATH`, or `:PORT/PATH` for another port. Rollouts then also
-    /// judge the release by these metrics. `trimtab rollout metrics` shows whether that works.
+    /// judge the release by these metrics. `trimtab check SERVICE` shows whether that works.
     pub fn metrics(self, endpoint: impl Into<String>) -> Self {
         self.metadata(trimtab_proto::metrics_endpoint::KEY, endpoint)
     }

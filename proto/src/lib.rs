@@ -21,6 +21,7 @@ pub mod latency;
 pub mod metrics_endpoint;
 pub mod pod_metadata;
 pub mod timestamp;
+pub mod urgency;
 pub mod view;
 
 /// The public API, for callers, instances and operators.

@@ -1,16 +1,19 @@
 //! What a replica sends to callers and learns from them: views, acks, and reports of calls.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tonic::Status;
-use trimtab_registry::name::ServiceName;
+use trimtab_proto::internal::v1::CallerAck;
+use trimtab_registry::name::{PartOf, ServiceName};
 use trimtab_registry::view::ServiceView;
 
 use self::ack_collector::AckCollector;
 use self::connected::ConnectedCallers;
+use self::hosts::HostsCache;
 use self::lost_callers::LostCallers;
 use self::poller::Poller;
 use self::reports::disruptions::Disruptions;
@@ -27,6 +30,7 @@ pub mod cluster_acks;
 pub mod connected;
 pub mod counts;
 pub mod eureka;
+mod hosts;
 pub mod lost_callers;
 pub mod poller;
 pub mod program;
@@ -54,6 +58,7 @@ pub(crate) struct Callers {
     /// Wakes the watch streams when the health changes, and at the stop.
     pub(crate) server_state: Arc<ServerState>,
     pub(crate) dns_responses: ResponseCounts,
+    hosts: HostsCache,
     cluster: Arc<Cluster>,
 }
 
@@ -116,6 +121,7 @@ impl Callers {
             ack_collector: Arc::new(acks),
             server_state: Arc::default(),
             dns_responses: ResponseCounts::default(),
+            hosts: HostsCache::default(),
             cluster: Arc::clone(cluster),
         });
         tasks.restarting(
@@ -138,6 +144,25 @@ impl Callers {
             Arc::clone(&callers.server_state).run(health, revoked, stop),
         );
         callers
+    }
+
+    /// The release whose instances run on this host, if no others do. It may be a few seconds old.
+    pub(crate) fn release_at(&self, host: IpAddr) -> Option<PartOf> {
+        self.hosts
+            .get(|| self.cluster.raft.registry())
+            .release_at(host)
+    }
+
+    /// The release that a caller belongs to, as `SERVICE[/GROUP]`, or an empty text. The name of a
+    /// Eureka caller begins with its IP address.
+    pub(crate) fn part_of(&self, caller: &CallerAck) -> String {
+        let host = caller
+            .name
+            .split([',', ' '])
+            .next()
+            .filter(|_| caller.part_of.is_empty());
+        let release = host.and_then(|host| self.release_at(host.parse().ok()?));
+        release.map_or_else(|| caller.part_of.clone(), |release| release.to_string())
     }
 
     /// The view that this replica has applied.

@@ -36,6 +36,7 @@ pub(crate) mod overview;
 pub(crate) mod rollouts;
 mod service_details;
 mod service_health;
+mod service_map;
 mod sources;
 mod stored_state;
 pub mod timeline;

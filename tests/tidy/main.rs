@@ -206,6 +206,8 @@ fn the_readme_shows_code_that_is_compiled() {
 #[test]
 fn architecture_page_names_files_that_exist() {
     let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("readable");
+    let page =
+        page + &fs::read_to_string(root().join("docs/internals/invariants.md")).expect("readable");
     let quoted = page
         .lines()
         .flat_map(|line| line.split('`').skip(1).step_by(2));

@@ -8,7 +8,6 @@ use crate::error::CliError;
 
 mod check;
 mod confirmation;
-mod metrics;
 mod progress;
 mod screen;
 mod start;
@@ -44,8 +43,6 @@ enum Verb {
     /// Start to ship a release, of one service or of several at once
     #[command(after_help = start::EXAMPLES)]
     Start(Box<start::StartArgs>),
-    /// Show what a rollout can judge by the metrics of an instance
-    Metrics(metrics::MetricsArgs),
     /// Show a rollout and its evidence, or list rollouts
     Status(status::StatusArgs),
     /// Wait until a rollout is shipped, rolled back, held or paused
@@ -71,7 +68,6 @@ enum Verb {
 pub(crate) async fn run(args: &RolloutArgs, context: &Context) -> Result<(), CliError> {
     match &args.verb {
         Verb::Start(args) => start::run(args, context).await,
-        Verb::Metrics(args) => metrics::run(args, context).await,
         Verb::Status(args) => status::run(args, context).await,
         Verb::Wait(args) => wait::run(args, context).await,
         Verb::Pause(args) => steer::set_state(args, RolloutAction::Pause, context).await,

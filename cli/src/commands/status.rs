@@ -1,6 +1,8 @@
 //! `trimtab status`: shows the intended and the observed shares of a service's groups, and its
 //! alarms.
 
+use std::time::Duration;
+
 use clap::Args;
 use serde::Serialize;
 use trimtab_admin::AdminClient;
@@ -10,7 +12,7 @@ use trimtab_proto::v1::{Alarm, DescribeResponse, Rollout, Severity};
 
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
-use crate::output::format::format_count;
+use crate::output::format::{format_count, format_rate};
 use crate::output::rollout;
 use crate::output::table::{BAD, Cell, NOTHING, NOTICE, PLAIN, with_command};
 use crate::repeat;
@@ -24,8 +26,9 @@ mod service;
 const ERROR_RATE_BAD: f64 = 0.01;
 
 pub(crate) const EXAMPLES: &str = "\
-Services with alarms come first. Calls, errors and latencies are those that callers reported in the
-last 10 seconds. After a change of the route, OBSERVED is `settling` until all counted calls are
+Services with alarms come first, and the likely cause of a failure comes before its symptoms. Calls,
+errors and latencies are those of the last 10 seconds. A dash means that none were reported.
+After a change of the route, OBSERVED is `settling` until all counted calls are
 newer than the change. P50 is the median latency, and P99 the 99th percentile, both accurate to
 about a third.
 
@@ -122,6 +125,14 @@ fn callers_cell(confirmed: u32, callers: u32) -> Cell {
         format_count(callers.into())
     );
     Cell::styled(text, style)
+}
+
+/// Calls a second, as the console shows them. A caller may report nothing, so no call is not 0.
+fn rate_cell(calls: u64, window: Option<Duration>) -> Cell {
+    match window.filter(|window| calls > 0 && !window.is_zero()) {
+        Some(window) => format_rate(calls as f64 / window.as_secs_f64()).into(),
+        None => NOTHING.into(),
+    }
 }
 
 fn error_cell(calls: u64, errors: u64) -> Cell {

@@ -153,7 +153,14 @@ pub(crate) async fn run(
         }
         Reader::Envoy => {
             tls.as_ref().map(Files::write_secrets).transpose()?;
-            envoy::bootstrap(&node, &servers, tls.as_ref(), &args.services, &args.envoy)?
+            envoy::bootstrap(
+                &node,
+                &servers,
+                tls.as_ref(),
+                &args.services,
+                &args.envoy,
+                args.part_of.as_deref(),
+            )?
         }
     };
     if let Some(part_of) = &args.part_of {

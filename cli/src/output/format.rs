@@ -100,6 +100,15 @@ pub(crate) fn format_count(number: u64) -> String {
     out
 }
 
+/// Formats calls a second, such as "0.3/s" or "1,200/s".
+pub(crate) fn format_rate(per_second: f64) -> String {
+    if per_second < 9.95 {
+        format!("{per_second:.1}/s")
+    } else {
+        format!("{}/s", format_count(per_second.round() as u64))
+    }
+}
+
 /// Formats a size in the unit that leaves a few digits: "4.9 KiB".
 pub(crate) fn format_size(bytes: u64) -> String {
     let mut rest = bytes as f64;

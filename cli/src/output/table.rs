@@ -83,13 +83,27 @@ impl Table {
     /// Shortens the cells of a column so that the lines fit [`WIDTH`]. A cell keeps at least
     /// `least` characters.
     pub(crate) fn fit(&mut self, column: usize, least: usize) {
+        self.shorten(column, least, |text, kept| {
+            text.chars().take(kept).chain(['…']).collect()
+        });
+    }
+
+    /// As [`Self::fit`], but cuts off the front. gRPC methods differ only at their ends.
+    pub(crate) fn fit_keeping_end(&mut self, column: usize, least: usize) {
+        self.shorten(column, least, |text, kept| {
+            let end = text.chars().skip(text.chars().count() - kept);
+            ['…'].into_iter().chain(end).collect()
+        });
+    }
+
+    fn shorten(&mut self, column: usize, least: usize, cut: fn(&str, usize) -> String) {
         let columns = self.columns.len();
         let cells: usize = (0..columns).map(|column| self.width(column)).sum();
         let line = cells + GAP.len() * columns.saturating_sub(1);
         let most = (self.width(column) + WIDTH).saturating_sub(line).max(least);
         let cells = self.rows.iter_mut().filter_map(|row| row.get_mut(column));
         for cell in cells.filter(|cell| cell.text.chars().count() > most) {
-            cell.text = cell.text.chars().take(most - 1).chain(['…']).collect();
+            cell.text = cut(&cell.text, most - 1);
         }
     }
 

@@ -21,8 +21,11 @@ mod alarms;
 #[cfg(feature = "full")]
 mod blocked_disk;
 #[cfg(feature = "full")]
+mod causes;
+#[cfg(feature = "full")]
 mod certificates;
 mod changes;
+mod check;
 #[cfg(feature = "full")]
 mod connection_limit;
 #[cfg(feature = "full")]

@@ -28,9 +28,20 @@ test('an instance says why it is not ready, and since when', async (t) => {
 
 test('both services show a dependency', async (t) => {
   const page = await openPage(t, browser, `${origin}/services/pay?tab=dependencies`);
-  await page.getByRole('table', { name: 'Called by' }).getByRole('row', { name: 'cart v7 1' }).getByRole('link').click();
-  await page.getByRole('table', { name: 'Calls' }).getByRole('row', { name: 'pay v7 1' }).waitFor();
+  await page.getByRole('table', { name: 'Called by' }).getByRole('row', { name: /^cart v7 [\d.]+\/s 0%/ }).getByRole('link').click();
+  await page.getByRole('table', { name: 'Calls' }).getByRole('row', { name: /^pay v7 [\d.]+\/s 0%/ }).waitFor();
   assert.equal(await page.getByRole('table', { name: 'Called by' }).count(), 0);
+});
+
+test('the map draws a dependency, and finds the neighbours of one service', async (t) => {
+  const page = await openPage(t, browser, `${origin}/map`);
+  await page.getByTitle(/^cart calls pay: /).waitFor();
+  const box = (name) => page.getByRole('link', { name }).boundingBox();
+  assert.ok((await box('cart')).x < (await box('pay')).x);
+  await page.getByRole('link', { name: 'mail' }).waitFor();
+  await page.getByRole('searchbox').fill('pay');
+  await page.getByRole('link', { name: 'mail' }).waitFor({ state: 'detached' });
+  await page.getByRole('link', { name: 'cart' }).waitFor();
 });
 
 test('a heading sorts its table, and the URL keeps the order', async (t) => {
@@ -67,4 +78,21 @@ test('a command in a message becomes a button, unless it is quoted or for anothe
   await page.getByRole('dialog').getByRole('button', { name: 'Roll back v2', disabled: false }).click();
   await page.getByText('The change is made.').waitFor();
   assert.equal((await registry.cli('rollout', 'status', 'mail')).rollout.state, 'rolled_back');
+});
+
+test('the release at the end of a chain comes first, and its symptoms follow', async (t) => {
+  const shop = await Registry.start();
+  t.after(() => shop.stop());
+  await shop.servers('stock', 'v3', 1);
+  await Promise.all([shop.servers('stock', 'v4', 1, '--fail', '70%'), shop.servers('cart', 'v1', 1, '--calls', 'stock')]);
+  await shop.servers('a-front', 'v1', 1, '--calls', 'cart');
+  await shop.caller('a-front', '--rate', '30');
+  await shop.cli('switch', 'stock', 'v4');
+  const page = await openPage(t, browser, shop.replicas[0].url);
+  const front = page.getByRole('article', { name: 'a-front' });
+  await front.getByText(/The likely cause is stock, which it calls through cart/).waitFor();
+  await front.getByText('Affected').waitFor();
+  assert.equal(await page.getByRole('article').first().getAttribute('aria-label'), 'stock');
+  await front.getByRole('button', { name: /Roll back.*v4/ }).click();
+  await page.getByRole('dialog').getByText(/stock/).first().waitFor();
 });

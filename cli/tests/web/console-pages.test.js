@@ -107,6 +107,8 @@ test('axe finds no violation, light and wide or dark and narrow, and nothing scr
   }
   await page.goto(`${origin}/services/${LONG_NAME}`);
   await check('rollout', page.getByRole('button', { name: 'Pause' }));
+  await page.goto(`${origin}/map`);
+  await check('map', page.getByRole('link', { name: 'pay' }));
   await page.goto(`${origin}/cluster`);
   await check('cluster', page.getByRole('heading', { name: 'Replica 1 is the leader' }));
 });

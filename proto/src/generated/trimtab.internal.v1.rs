@@ -35,6 +35,8 @@ pub struct RolloutCheckpoint {
     pub has_warned: bool,
     #[prost(bool, tag = "17")]
     pub has_warned_of_canary: bool,
+    #[prost(uint32, tag = "18")]
+    pub dependency_intervals: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutFinding {
@@ -253,8 +255,6 @@ pub struct AcksRequest {
     pub when_confirmed: u64,
     #[prost(uint64, repeated, tag = "3")]
     pub route_revisions: ::prost::alloc::vec::Vec<u64>,
-    #[prost(string, tag = "4")]
-    pub dependencies_of: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AcksResponse {
@@ -270,8 +270,6 @@ pub struct AcksResponse {
     pub losses: ::prost::alloc::vec::Vec<Loss>,
     #[prost(uint64, repeated, tag = "6")]
     pub members: ::prost::alloc::vec::Vec<u64>,
-    #[prost(message, repeated, tag = "7")]
-    pub dependencies: ::prost::alloc::vec::Vec<super::super::v1::Dependency>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {
@@ -281,6 +279,8 @@ pub struct LoadRequest {
     pub all_groups: bool,
     #[prost(enumeration = "TablePeriod", tag = "3")]
     pub table: i32,
+    #[prost(bool, tag = "4")]
+    pub all_dependencies: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LoadResponse {
@@ -293,6 +293,36 @@ pub struct LoadResponse {
         ::prost::alloc::string::String,
         u64,
     >,
+    #[prost(message, repeated, tag = "4")]
+    pub dependencies: ::prost::alloc::vec::Vec<DependencyTotals>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DependencyTotals {
+    #[prost(string, tag = "1")]
+    pub caller_service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub caller_group: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub is_verified: bool,
+    #[prost(message, optional, tag = "5")]
+    pub total: ::core::option::Option<DependencyCalls>,
+    #[prost(message, optional, tag = "6")]
+    pub recent: ::core::option::Option<DependencyCalls>,
+    #[prost(uint64, tag = "7")]
+    pub failing_millis: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DependencyCalls {
+    #[prost(uint64, tag = "1")]
+    pub calls: u64,
+    #[prost(uint64, tag = "2")]
+    pub errors: u64,
+    #[prost(uint64, tag = "3")]
+    pub timed_calls: u64,
+    #[prost(uint64, tag = "4")]
+    pub latency_micros: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServiceLoadTotals {
@@ -325,6 +355,8 @@ pub struct LoadTotals {
     pub methods: ::prost::alloc::vec::Vec<super::super::v1::MethodCalls>,
     #[prost(message, repeated, tag = "10")]
     pub samples: ::prost::alloc::vec::Vec<super::super::v1::ResponseSamples>,
+    #[prost(bool, tag = "11")]
+    pub is_scraped: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallTotals {
@@ -433,6 +465,8 @@ pub struct CallerAck {
     pub secret: u64,
     #[prost(string, tag = "9")]
     pub zone: ::prost::alloc::string::String,
+    #[prost(string, tag = "10")]
+    pub part_of: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdentifyRequest {

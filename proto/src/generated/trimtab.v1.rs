@@ -2019,6 +2019,8 @@ pub struct Alarm {
     pub message: ::prost::alloc::string::String,
     #[prost(string, tag = "8")]
     pub advice: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub likely_cause: ::prost::alloc::string::String,
     #[prost(oneof = "alarm::Action", tags = "9, 10, 11, 12, 13")]
     pub action: ::core::option::Option<alarm::Action>,
 }
@@ -3106,6 +3108,11 @@ pub struct ServiceTotals {
     pub calls: u64,
     #[prost(uint64, tag = "4")]
     pub errors: u64,
+    #[prost(message, optional, tag = "5")]
+    #[serde(rename = "latency_mean_ms", serialize_with = "crate::json::milliseconds")]
+    pub latency_mean: ::core::option::Option<::prost_types::Duration>,
+    #[prost(bool, tag = "6")]
+    pub is_scraped: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3181,6 +3188,8 @@ pub struct ThirdPartyCaller {
     #[prost(string, tag = "6")]
     #[serde(serialize_with = "crate::json::null_if_empty")]
     pub refusal: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub part_of: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5554,6 +5563,8 @@ pub struct ReplicaStatus {
     pub stuck_followers: ::prost::alloc::vec::Vec<u64>,
     #[prost(message, repeated, tag = "39")]
     pub sources: ::prost::alloc::vec::Vec<SourceStatus>,
+    #[prost(bool, tag = "40")]
+    pub has_webhook: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7606,8 +7617,23 @@ pub struct CallerList {
     pub route_revision: u64,
     #[prost(string, repeated, tag = "5")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(message, repeated, tag = "6")]
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ServiceMap {
+    #[prost(message, repeated, tag = "1")]
+    pub services: ::prost::alloc::vec::Vec<DescribeResponse>,
+    #[prost(message, repeated, tag = "2")]
     pub dependencies: ::prost::alloc::vec::Vec<Dependency>,
+    #[prost(message, optional, tag = "3")]
+    #[serde(rename = "window_ms", serialize_with = "crate::json::milliseconds")]
+    pub window: ::core::option::Option<::prost_types::Duration>,
+    #[prost(uint32, tag = "4")]
+    pub total: u32,
+    #[prost(uint32, tag = "5")]
+    pub omitted: u32,
+    #[prost(uint64, repeated, tag = "6")]
+    pub unreachable_replicas: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7618,8 +7644,13 @@ pub struct Dependency {
     pub caller_group: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub service: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "4")]
-    pub callers: u32,
+    #[prost(uint64, tag = "4")]
+    pub calls: u64,
+    #[prost(uint64, tag = "5")]
+    pub errors: u64,
+    #[prost(message, optional, tag = "6")]
+    #[serde(rename = "latency_mean_ms", serialize_with = "crate::json::milliseconds")]
+    pub latency_mean: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7643,6 +7674,8 @@ pub struct CallerDetail {
     pub behind_for: ::core::option::Option<::prost_types::Duration>,
     #[prost(string, tag = "9")]
     pub refusal: ::prost::alloc::string::String,
+    #[prost(string, tag = "10")]
+    pub part_of: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -14,7 +14,13 @@ import { isFailing } from './rollout.js';
 const HEALTH_TONES = { down: 'bad', degraded: 'bad', starting: 'info', healthy: 'good' };
 
 /** @param {DescribeResponse} service */
-export function healthBadge({ health, rollout }) {
+export const likelyCause = ({ alarms }) => alarms.find((alarm) => alarm.likely_cause)?.likely_cause;
+
+/** @param {DescribeResponse} service */
+export function healthBadge(service) {
+  const { health, rollout } = service;
+  // Red is for the cause of a failure, so that an operator looks there first.
+  if (health === 'degraded' && likelyCause(service)) return badge('warn', 'Affected');
   // A failing canary has no alarm while its rollout judges it.
   if (health === 'healthy' && rollout && isFailing(rollout)) return badge('bad', 'Canary fails');
   return badge(HEALTH_TONES[health] ?? 'plain', label(health));

@@ -13,7 +13,7 @@ import { session } from './session.js';
 /**
  * @typedef {object} Page
  * @property {string} title
- * @property {'/' | '/cluster'} section The link of the navigation that it belongs to.
+ * @property {'/' | '/map' | '/cluster'} section The link of the navigation that it belongs to.
  * @property {Stream<any>} stream
  * @property {() => Child} view
  */
@@ -37,7 +37,8 @@ export function frame(page) {
         h('a.brand', { href: `${ROOT}/` },
           h('img', { src: `${ROOT}/assets/logo.svg`, alt: '' }), h('span', {}, 'Trimtab')),
         client?.cluster_name && h('strong.cluster-name', {}, client.cluster_name),
-        h('nav', { 'aria-label': 'Pages' }, link('/', 'Services'), link('/cluster', 'Cluster', clusterSign(page))),
+        h('nav', { 'aria-label': 'Pages' }, link('/', 'Services'), link('/map', 'Map'),
+          link('/cluster', 'Cluster', clusterSign(page))),
         client && h('span.client', {},
           [author({ actor: '', ...client }), !client.may_change && 'Read only'].filter(Boolean).join(' · ')),
         h('span.connection', { class: state, title: client && `Replica ${client.replica_id}` }, STATES[state])),

@@ -11,6 +11,7 @@ import { session } from './session.js';
 async function selectPage() {
   const [, section, name] = location.pathname.slice(ROOT.length).split('/');
   if (section === 'services' && name) return (await import('./service/page.js')).servicePage(decodeURIComponent(name));
+  if (section === 'map') return (await import('./map.js')).mapPage();
   if (section === 'cluster') return (await import('./cluster.js')).clusterPage();
   return (await import('./overview.js')).overviewPage();
 }

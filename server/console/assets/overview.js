@@ -5,11 +5,11 @@
 /** @import { DescribeResponse, Overview, Rollout } from 'trimtab-api' */
 import { steering } from './actions.js';
 import { parameter, setParameters } from './address.js';
-import { alarmList, healthBadge } from './alarms.js';
+import { alarmList, healthBadge, likelyCause } from './alarms.js';
 import { ROOT, servicePath } from './api.js';
 import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
-import { NOTHING, WHOLE, count, percent, plural, rate, ratio } from './format.js';
+import { NOTHING, WHOLE, count, latency, percent, plural, rate, ratio } from './format.js';
 import { weightBar } from './groups.js';
 import { ago, card, command, empty, facts, pager, searchField, table } from './parts.js';
 import { isFailing, isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
@@ -18,7 +18,7 @@ import { chosenOrder } from './sorting.js';
 import { Stream } from './stream.js';
 
 const PAGE_SIZE = 50;
-const COLUMNS = ['Service', 'Health', 'Intended', 'Observed', '>Ready', '>Callers', '>Calls', '>Failed'];
+const COLUMNS = ['Service', 'Health', 'Intended', 'Observed', '>Ready', '>Callers', '>Calls', '>Failed', '>Latency'];
 const SORTED = ['Service', 'Ready', 'Callers', 'Calls', 'Failed'];
 /** An alarm needs a higher share of failed calls. */
 const FAILED_SHARE_MARKED = 0.01;
@@ -93,7 +93,7 @@ function sections(overview, sort) {
   return [
     overview.alarms.length > 0 && card('The registry', null, alarmList(overview.alarms)),
     faulty.length > 0 && h('section.problems', { 'aria-label': 'Services with alarms' }, faulty.map(problem)),
-    offset() === 0 && rolloutList(overview.rollouts),
+    offset() === 0 && rolloutList(overview.rollouts, faulty),
     others.length > 0 && card(faulty.length ? 'Other services' : 'Services', null, serviceTable(others, sort)),
     overview.services.length === 0 && h('div.card', {}, noServices(overview)),
   ];
@@ -112,12 +112,13 @@ function noServices({ total, matching }) {
  * @returns {[string, Child][]}
  */
 function numbers({ totals, window_ms, callers }) {
-  const { ready = 0, instances = 0, calls = 0, errors = 0 } = totals ?? {};
+  const { ready = 0, instances = 0, calls = 0, errors = 0, latency_mean_ms: mean = null } = totals ?? {};
   return [
     ['Ready', `${count(ready)}/${count(instances)}`],
     ['Callers', count(callers)],
     ['Calls', rate(calls, window_ms)],
     ['Failed', h('span', { class: errors > calls * FAILED_SHARE_MARKED && 'over' }, percent(ratio(errors, calls)))],
+    ['Latency', latency(mean)],
   ];
 }
 
@@ -134,12 +135,12 @@ function observed({ groups }) {
 /** @param {DescribeResponse} service */
 function problem(service) {
   const name = service.service;
-  return h('article.card.problem', { key: name, 'aria-label': name },
+  return h('article.card.problem', { key: name, class: likelyCause(service) && 'symptom', 'aria-label': name },
     h('header', {},
       h('div.titled', {}, h('h2', {}, serviceLink(name)), healthBadge(service)),
       h('div.problem-shares', {}, weightBar(name, service.route), h('p.detail', {}, 'Observed: ', observed(service))),
       facts('numbers', numbers(service))),
-    alarmList(service.alarms));
+    alarmList(service.alarms) || h('p.toolbar.muted', {}, 'At least half of its calls fail, but they are too few for an alarm.'));
 }
 
 /** @type {(services: DescribeResponse[], changed: () => void) => Child} */
@@ -157,8 +158,8 @@ function serviceTable(services, changed) {
   return table('Services', COLUMNS, rows, { headings: SORTED, changed });
 }
 
-/** @param {Rollout[]} all */
-function rolloutList(all) {
+/** @type {(all: Rollout[], faulty: DescribeResponse[]) => Child} */
+function rolloutList(all, faulty) {
   const isRecent = (/** @type {Rollout} */ { changed_at }) =>
     now() - Date.parse(changed_at ?? '') < ENDED_ROLLOUT_SHOWN_MS;
   const rank = (/** @type {Rollout} */ rollout) =>
@@ -167,17 +168,17 @@ function rolloutList(all) {
     .filter((rollout) => isLive(rollout) || isRecent(rollout))
     .filter((rollout) => rollout.targets.some((target) => target.service.includes(search())))
     .sort((a, b) => rank(a) - rank(b))
-    .map(rolloutItem);
+    .map((rollout) => rolloutItem(rollout, faulty.some((service) => service.rollout?.id === rollout.id)));
   const folded = items.splice(ROLLOUTS_SHOWN);
   return items.length > 0 && card('Rollouts', null, h('ul.rollouts', {}, items),
     folded.length > 0 && h('details', {}, h('summary', {}, `${folded.length} more`), h('ul.rollouts', {}, folded)));
 }
 
-/** @param {Rollout} rollout */
-function rolloutItem(rollout) {
+/** @type {(rollout: Rollout, isServiceFaulty: boolean) => Child} */
+function rolloutItem(rollout, isServiceFaulty) {
   return h('li', { key: rollout.id },
     h('div.rollout-text', {},
-      h('div.titled', {}, rollout.targets.map((target) => serviceLink(target.service)), rolloutBadge(rollout)),
+      h('div.titled', {}, rollout.targets.map((target) => serviceLink(target.service)), rolloutBadge(rollout, isServiceFaulty)),
       h('p', {}, rolloutState(rollout)),
       rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message, rollout.targets))),
     steps(rollout),

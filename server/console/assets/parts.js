@@ -27,7 +27,7 @@ export function icon(name) {
   return h('svg.icon', { viewBox: '0 0 16 16', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] }));
 }
 
-/** @type {(tone: Tone, text: string) => Child} */
+/** @type {(tone: Tone, text: string) => import('./dom.js').View} */
 export const badge = (tone, text) => h('span.badge', { class: tone }, icon(tone), text);
 
 /** @type {(tone: Tone, ...content: Child[]) => Child} */

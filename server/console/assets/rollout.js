@@ -19,15 +19,23 @@ const signalsOf = ({ targets }) => targets.flatMap((target) => target.analysis?.
 /** @param {Rollout} rollout */
 export const hasWorseSignal = (rollout) => signalsOf(rollout).some(({ answer }) => answer === 'worse');
 
-/** @param {Rollout} rollout */
+/**
+ * Whether the canary is worse than its control. The signal `service` is about both releases together.
+ * @param {Rollout} rollout
+ */
 export function isFailing(rollout) {
-  return isLive(rollout) && rollout.cause === 'analysis' && signalsOf(rollout).some(({ answer, metrics }) =>
-    ['worse', 'inconclusive'].includes(answer) && metrics.some(({ unit, is_beyond }) => unit === 'ratio' && is_beyond));
+  return isLive(rollout) && rollout.cause === 'analysis' && signalsOf(rollout).some(({ name, answer, metrics }) =>
+    name !== 'service' && ['worse', 'inconclusive'].includes(answer) && metrics.some(({ unit, is_beyond }) => unit === 'ratio' && is_beyond));
 }
 
-/** @param {Rollout} rollout */
-export function rolloutBadge(rollout) {
+/**
+ * @param {Rollout} rollout
+ * @param {boolean} [isServiceFaulty] A release that has shipped is not green while its service fails.
+ */
+export function rolloutBadge(rollout, isServiceFaulty = false) {
   const { state } = rollout;
+  if (state === 'done' && isServiceFaulty) return badge('warn', 'Shipped, and has alarms');
+  if (state === 'held' && rollout.cause === 'service_worse') return badge('warn', 'Held');
   if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary fails');
   if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null) return badge('warn', 'Stepped back');
   return badge(TONES[state] ?? 'plain', state === 'done' ? 'Shipped' : label(state));

@@ -77,7 +77,13 @@ impl History {
         let known = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
         for (service, calls) in services.into_iter().zip(&period.services) {
-            for called in BTreeSet::from_iter(calls.groups.keys().chain(calls.by_name.keys())) {
+            for called in BTreeSet::from_iter(
+                calls
+                    .groups
+                    .keys()
+                    .chain(calls.by_name.keys())
+                    .chain(calls.scraped.keys()),
+            ) {
                 let [load, by_name] = [&calls.groups, &calls.by_name]
                     .map(|loads| loads.get(called).copied().unwrap_or_default());
                 let group = Group {
@@ -89,7 +95,11 @@ impl History {
                     .cloned()
                     .unwrap_or_else(|| Arc::new(group));
                 self.groups.insert(Arc::clone(&group));
-                let row = Row::new(group, &load, &load.merge(by_name));
+                let scraped = calls
+                    .scraped
+                    .get(called)
+                    .filter(|scraped| scraped.calls > 0);
+                let row = Row::new(group, &load, scraped.unwrap_or(&load.merge(by_name)));
                 rows.extend((row.calls > 0 || row.requests > 0).then_some(row));
             }
         }

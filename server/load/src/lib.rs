@@ -4,6 +4,8 @@
 //! [`poll`] has the totals of all replicas, and the calls of a period are the difference of two.
 //! [`scrape`] reads what instances count themselves.
 
+pub mod causes;
+pub mod dependencies;
 pub mod fisher_test;
 pub mod history;
 pub mod load;

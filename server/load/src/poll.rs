@@ -1,9 +1,14 @@
 //! The totals of all replicas at one time, and the calls between two such polls.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
-use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
+use trimtab_proto::internal::v1::{
+    CallTotals, DependencyTotals, LoadResponse, LoadTotals, ServiceLoadTotals,
+};
 
+use crate::causes::FailingDependencies;
+use crate::dependencies::Calls;
 use crate::load::called;
 use crate::samples::Samples;
 use crate::service_load::{ClusterLoad, ServiceLoad};
@@ -17,17 +22,24 @@ pub struct Poll {
     replicas: BTreeMap<u64, Option<u64>>,
     /// The totals by service, each with its replica.
     services: HashMap<String, Vec<(u64, ServiceLoadTotals)>>,
+    /// By the service of their callers. Each page of a poll repeats the failing ones.
+    dependencies: HashMap<String, HashMap<DependencyRow, DependencyTotals>>,
 }
+
+/// A replica, the group of the callers, the called service, and whether the callers are verified.
+type DependencyRow = (u64, String, String, bool);
 
 /// The totals at the last poll. With it, each reported call is in at most one period.
 #[derive(Debug, Default)]
 pub struct Cursor {
     replicas: BTreeMap<u64, Option<u64>>,
     totals: HashMap<Row, (CallTotals, Table, Samples)>,
+    outgoing: HashMap<(String, DependencyRow), Calls>,
 }
 
-/// A replica, whether the calls named their group, and the names of a service, a group, an instance
-/// and an identity. Spaces separate the names. Only the last name can have one.
+/// A replica, whether the calls named their group, and the names of a service, a group, the kind of
+/// the row, an instance and an identity. Spaces separate the names. Only the last name can have
+/// one.
 type Row = (u64, bool, String);
 
 /// The calls between two polls.
@@ -49,7 +61,20 @@ impl Poll {
         if *known != process {
             *known = None;
         }
-        for totals in answer.unwrap_or_default().services {
+        let answer = answer.unwrap_or_default();
+        for row in answer.dependencies {
+            let key = (
+                replica,
+                row.caller_group.clone(),
+                row.service.clone(),
+                row.is_verified,
+            );
+            self.dependencies
+                .entry(row.caller_service.clone())
+                .or_default()
+                .insert(key, row);
+        }
+        for totals in answer.services {
             let of_service = self.services.entry(totals.service.clone());
             of_service.or_default().push((replica, totals));
         }
@@ -62,6 +87,51 @@ impl Poll {
             let by_weight = totals.by_weight.iter().map(|row| (*replica, false, row));
             by_weight.chain(totals.by_name.iter().map(|row| (*replica, true, row)))
         })
+    }
+
+    /// The recent calls of each dependency in this poll, by the service and the group of the
+    /// callers, and then the called service. A name is empty if the callers have not given it.
+    pub fn dependencies(&self) -> BTreeMap<(&str, &str, &str), Calls> {
+        let mut sums = BTreeMap::<_, Calls>::new();
+        for row in self.dependencies.values().flat_map(HashMap::values) {
+            let sum = sums
+                .entry((&*row.caller_service, &*row.caller_group, &*row.service))
+                .or_default();
+            *sum = sum.merge(Calls::from_message(row.recent));
+        }
+        sums
+    }
+
+    /// The dependencies whose calls fail now.
+    pub fn failing_dependencies(&self) -> FailingDependencies {
+        let rows = self.dependencies.values().flat_map(HashMap::values);
+        FailingDependencies::new(rows.filter_map(|row| {
+            let (caller, service) = (row.caller_service.parse().ok()?, row.service.parse().ok()?);
+            Some((
+                caller,
+                service,
+                Calls::from_message(row.recent),
+                Duration::from_millis(row.failing_millis),
+            ))
+        }))
+    }
+
+    /// The replicas that did not answer.
+    pub fn unreachable(&self) -> impl Iterator<Item = u64> {
+        let silent = self
+            .replicas
+            .iter()
+            .filter(|(_, process)| process.is_none());
+        silent.map(|(replica, _)| *replica)
+    }
+
+    /// The failed calls to a service within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
+    pub fn recent_errors(&self, service: &str) -> u64 {
+        let rows = self.rows(service).map(|(.., row)| row);
+        let of_groups = rows.filter(|row| row.instance_id.is_empty() && row.identity.is_empty());
+        of_groups
+            .map(|row| totals::since(row, None).errors)
+            .fold(0, u64::saturating_add)
     }
 
     /// Forgets the replicas that did not answer, unless they may have callers.
@@ -78,13 +148,8 @@ impl Poll {
     /// The calls within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
     pub fn recent(&self) -> ClusterLoad {
         let mut cluster = ClusterLoad::default();
-        let silent = self
-            .replicas
-            .iter()
-            .filter(|(_, process)| process.is_none());
-        cluster
-            .unreachable
-            .extend(silent.map(|(replica, _)| replica));
+        cluster.unreachable.extend(self.unreachable());
+        cluster.failing_dependencies = self.failing_dependencies();
         for name in self.services() {
             let service = cluster.services.entry(name.to_owned()).or_default();
             for (_, is_by_name, row) in self.rows(name) {
@@ -113,7 +178,8 @@ impl Cursor {
         for service in services {
             let (mut by_weight, mut by_name) = <(ServiceLoad, ServiceLoad)>::default();
             for (replica, is_by_name, row) in poll.rows(service) {
-                let names = [service, &row.group, &row.instance_id, &row.identity];
+                let kind = if row.is_scraped { "scraped" } else { "" };
+                let names = [service, &row.group, kind, &row.instance_id, &row.identity];
                 let key = (replica, is_by_name, names.join(" "));
                 let table = Table::from_messages(&row.methods);
                 let samples = Samples::from_messages(&row.samples);
@@ -142,6 +208,20 @@ impl Cursor {
                     key,
                     (row.totals.clone().unwrap_or_default(), table, samples),
                 );
+            }
+            let outgoing = poll.dependencies.get(service).into_iter().flatten();
+            for (key, row) in outgoing.filter(|(_, row)| row.is_verified) {
+                let (process, total) = (poll.replicas.get(&key.0), Calls::from_message(row.total));
+                let is_same_run =
+                    process.is_some_and(Option::is_some) && before.replicas.get(&key.0) == process;
+                let key = (service.to_owned(), key.clone());
+                let earlier = before.outgoing.get(&key).copied().unwrap_or_default();
+                if let (Ok(group), Ok(called)) = (row.caller_group.parse(), row.service.parse()) {
+                    let growth = total.since(earlier).filter(|_| is_same_run);
+                    let sum = by_weight.outgoing.entry((group, called)).or_default();
+                    *sum = sum.merge(growth.unwrap_or_default());
+                }
+                self.outgoing.insert(key, total);
             }
             period.services.push(ServiceLoad {
                 by_name: by_name.groups,

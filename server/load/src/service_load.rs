@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use trimtab_proto::internal::v1::LoadTotals;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
+use crate::causes::FailingDependencies;
+use crate::dependencies::Calls;
 use crate::load::{Called, Load, called};
 use crate::rate::{Fault, Rate};
 use crate::samples::Samples;
@@ -16,6 +18,8 @@ pub struct ClusterLoad {
     pub(crate) services: BTreeMap<String, ServiceLoad>,
     /// Replicas that did not answer. The reports of their callers are missing.
     pub unreachable: Vec<u64>,
+    /// Those of all services, also of the ones that were not asked for.
+    pub failing_dependencies: FailingDependencies,
 }
 
 /// The calls to one service.
@@ -35,6 +39,11 @@ pub struct ServiceLoad {
     pub earlier: Rate,
     /// The calls of the identities that reported faults. Empty without TLS.
     pub identities: BTreeMap<String, BTreeMap<Called, Load>>,
+    /// The calls from each group of this service to other services. Only a period of a rollout has
+    /// them.
+    pub outgoing: BTreeMap<(GroupName, ServiceName), Calls>,
+    /// The calls that a rollout has scraped from the instances, because no caller reports them.
+    pub scraped: BTreeMap<Called, Load>,
 }
 
 static NO_LOAD: ServiceLoad = ServiceLoad {
@@ -48,6 +57,8 @@ static NO_LOAD: ServiceLoad = ServiceLoad {
         faults: 0,
     },
     identities: BTreeMap::new(),
+    outgoing: BTreeMap::new(),
+    scraped: BTreeMap::new(),
 };
 
 impl ClusterLoad {
@@ -88,7 +99,9 @@ impl ServiceLoad {
             }
             return;
         }
-        let groups = if message.identity.is_empty() {
+        let groups = if message.is_scraped {
+            &mut self.scraped
+        } else if message.identity.is_empty() {
             self.earlier = self.earlier.merge(Rate {
                 calls: message.earlier_calls,
                 faults: message.earlier_errors,
@@ -108,6 +121,21 @@ impl ServiceLoad {
         };
         let sum = groups.entry(called).or_default();
         *sum = sum.merge(load);
+    }
+
+    /// The calls to show to operators. A rollout scrapes calls only while callers report few or
+    /// none, so the scraped ones are the better numbers if there are any.
+    pub fn shown(&self) -> &BTreeMap<Called, Load> {
+        if self.is_scraped() {
+            &self.scraped
+        } else {
+            &self.groups
+        }
+    }
+
+    /// Whether [`Self::shown`] has the scraped calls.
+    pub fn is_scraped(&self) -> bool {
+        self.scraped.values().any(|load| load.calls > 0)
     }
 
     /// A count of those calls to a group that followed the weights.

@@ -7,11 +7,13 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use prost::Message;
+use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::Summary;
 use trimtab_proto::internal::v1::ServiceCheckpoint;
 use trimtab_proto::v1::{CanaryAnalysis, SignalAnswer, SignalResult};
 use trimtab_registry::instance::{Instance, Status};
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::{Canary, Cause, Finding, IfNoData, Plan, Rollout};
 use trimtab_registry::state::Registry;
 
@@ -43,6 +45,8 @@ pub(crate) struct Analysis {
     pub(crate) metrics: Metrics,
     pub(crate) windows: Windows,
     compression: Compression,
+    /// The calls of the last interval, if only the instances have counted them.
+    pub(crate) scraped: Vec<(ServiceName, GroupName, Load)>,
     /// The group that gets calls around the weights, and its numbers.
     bypass: Option<(String, String)>,
     /// The latest intervals in which the canary could take no calls, and the wall clock at the last
@@ -127,6 +131,7 @@ impl Analysis {
             metrics: Metrics::default(),
             windows: Windows::default(),
             compression: Compression::default(),
+            scraped: Vec::new(),
             bypass: None,
             gone_intervals: 0,
             unready_at_ms: None,
@@ -211,6 +216,7 @@ impl Analysis {
             interval.answers = std::mem::take(&mut self.windows.answers);
             let time = (moment.elapsed > 0, step::interval(plan).as_secs_f64());
             self.metrics.fill(&mut interval, load, canary, &step, time);
+            self.scraped = interval.scraped(canary);
             self.bypass = self.metrics.bypass(canary).filter(|_| !plan.allow_bypass);
             let context = self.count(moment, (canary, step), &mut interval, instances, ready);
             self.health.add(&context, &interval);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use trimtab_load::history::History;
+use trimtab_load::load::Load;
 use trimtab_load::poll::{Cursor, Poll};
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
@@ -159,7 +160,7 @@ impl Controller {
     /// Ends the intervals that are due. `registry` is the one of the tick. `now_ms` is the wall
     /// clock.
     pub fn judge(&mut self, registry: &Registry, poll: &Poll, now_ms: u64) -> Vec<Decision> {
-        let mut decisions = Vec::new();
+        let (mut decisions, failing) = (Vec::new(), poll.failing_dependencies());
         for (id, tracked) in &mut self.rollouts {
             let rollout = registry.rollouts().get(*id);
             let Some(rollout) = rollout.filter(|_| tracked.ticks_left == 0) else {
@@ -174,6 +175,13 @@ impl Controller {
             if !rollout.is_judged() {
                 judge.add(registry, rollout, &[], now_ms);
             } else if let Some(period) = tracked.cursor.advance(poll, services) {
+                let causes = rollout.canaries.iter().filter_map(|canary| {
+                    let errors = poll.recent_errors(canary.service.as_str());
+                    let cause = failing.cause_of(registry, &canary.service, errors, now_ms);
+                    // A change of this rollout is no reason for it to wait.
+                    cause.filter(|cause| errors > 0 && rollout.canary(&cause.service).is_none())
+                });
+                judge.set_dependency(causes.max_by_key(|cause| cause.change.is_some()));
                 judge.add(registry, rollout, &period.services, now_ms);
             }
             let (mut to, finding) = judge.decide(registry, rollout);
@@ -196,6 +204,15 @@ impl Controller {
             }
         }
         decisions
+    }
+
+    /// Takes the calls that [`Self::judge`] has found only in the metrics of instances, so that
+    /// they can be shown to operators.
+    pub fn take_scraped(&mut self) -> Vec<(ServiceName, GroupName, Load)> {
+        self.rollouts
+            .values_mut()
+            .flat_map(|tracked| tracked.judge.take_scraped())
+            .collect()
     }
 
     /// Records why a teardown was refused, for operators. It is tried again after each interval.

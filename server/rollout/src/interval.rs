@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::slice;
 use std::time::Duration;
 
+use trimtab_load::dependencies::Calls;
 use trimtab_load::load::Load;
 use trimtab_load::rate::Fault;
 use trimtab_load::samples::Samples;
@@ -11,6 +12,7 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums, Table};
 use trimtab_proto::calls::{Outcome, Status};
 use trimtab_proto::latency::Latencies;
+use trimtab_registry::name::ServiceName;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::rollout::Canary;
 
@@ -29,6 +31,8 @@ pub(crate) struct Interval {
     pub(crate) answers: Vec<Answer>,
     /// The methods that only the canary has compressed so far.
     pub(crate) newly_compressed: Vec<String>,
+    /// The calls that each release has reported as a caller, by the called service.
+    pub(crate) outgoing: Sides<BTreeMap<ServiceName, Calls>>,
 }
 
 /// Who has counted the calls of an interval.
@@ -73,6 +77,18 @@ impl Interval {
     pub(crate) fn of(service: &ServiceLoad, canary: &Canary) -> Self {
         Self {
             sides: groups(canary).map(|groups| Sample::of(service, groups)),
+            outgoing: groups(canary).map(|groups| {
+                let mut sums = BTreeMap::<_, Calls>::new();
+                for ((_, called), calls) in service
+                    .outgoing
+                    .iter()
+                    .filter(|((group, _), _)| groups.contains(group))
+                {
+                    let sum = sums.entry(called.clone()).or_default();
+                    *sum = sum.merge(*calls);
+                }
+                sums
+            }),
             no_instance: service.groups.get(&None).map_or(0, |load| load.calls),
             ..Self::default()
         }
@@ -94,6 +110,30 @@ impl Interval {
                 }
             }
         }
+    }
+
+    /// The calls that only the instances have counted, with an estimate for those instances that
+    /// were not scraped. Several controls cannot be told apart, so they are left out.
+    pub(crate) fn scraped(&self, canary: &Canary) -> Vec<(ServiceName, GroupName, Load)> {
+        let sides = Side::BOTH.into_iter().filter_map(|side| {
+            let (Sample { load, coverage, .. }, [group]) =
+                (&self.sides[side], groups(canary)[side])
+            else {
+                return None;
+            };
+            let factor = 1.0 / coverage.max(0.001);
+            let all = |count: u64| (count as f64 * factor).round() as u64;
+            let latency = Duration::try_from_secs_f64(load.latency_total.as_secs_f64() * factor);
+            let load = Load {
+                calls: all(load.calls),
+                errors: all(load.errors),
+                client_errors: all(load.client_errors),
+                latency_total: latency.unwrap_or_default(),
+                ..Load::default()
+            };
+            Some((canary.service.clone(), group.clone(), load))
+        });
+        sides.filter(|_| self.origin == Origin::Instances).collect()
     }
 
     pub(crate) fn calls(&self) -> u64 {

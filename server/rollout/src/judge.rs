@@ -5,12 +5,15 @@ mod summary;
 
 use std::time::Duration;
 
+use trimtab_load::causes::LikelyCause;
 use trimtab_load::history::History;
+use trimtab_load::load::Load;
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_proto::v1::SignalAnswer;
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move, Rollout, State};
 use trimtab_registry::state::Registry;
@@ -23,7 +26,7 @@ use crate::moves::{self, Action, Decided, Situation};
 use crate::queries::{Queries, QueryTarget};
 use crate::sides::Sides;
 use crate::signals::{EVIDENCE_THRESHOLD, SERVICE};
-use crate::step::{self, LONG_WINDOW, Phase, Step, WAIT_MAX};
+use crate::step::{self, LONG_WINDOW, Phase, Step, TREND, WAIT_MAX};
 
 /// How long a rollout can step back after it has shipped.
 const STEP_BACK_SECONDS: u32 = 3_600;
@@ -39,6 +42,9 @@ pub struct Judge {
     /// Whether Eureka callers still use an older route. Calls are judged meanwhile, but the time of
     /// a step does not begin.
     pub(crate) awaits_callers: bool,
+    /// The dependency that likely causes the failures of a service, and the intervals since it has
+    /// last failed.
+    dependency: Option<(LikelyCause, u32)>,
 }
 
 impl Judge {
@@ -55,6 +61,7 @@ impl Judge {
             services: services.collect(),
             state,
             awaits_callers: false,
+            dependency: None,
         };
         judge.follow(rollout);
         judge
@@ -119,6 +126,23 @@ impl Judge {
         self.state.evidence_percent =
             (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
         self.count_times(rollout);
+    }
+
+    /// Sets the dependency that likely causes the failures of a service now. Call it once for each
+    /// interval. A service stays worse than its baseline for some time after its failures have
+    /// ended, so a dependency that has recovered is remembered for that time.
+    pub fn set_dependency(&mut self, found: Option<LikelyCause>) {
+        let earlier = self.dependency.take().map(|(cause, age)| (cause, age + 1));
+        let earlier = earlier.filter(|(_, age)| *age <= TREND);
+        let best = earlier.into_iter().chain(found.map(|cause| (cause, 0)));
+        self.dependency = best.max_by_key(|(cause, _)| cause.change.is_some());
+    }
+
+    /// The calls of the last interval that only the instances have counted.
+    pub(crate) fn take_scraped(&mut self) -> impl Iterator<Item = (ServiceName, GroupName, Load)> {
+        self.services
+            .iter_mut()
+            .flat_map(|service| std::mem::take(&mut service.scraped))
     }
 
     /// The instances to scrape. Call it once for each interval.
@@ -307,8 +331,10 @@ impl Judge {
             (state.suspected_intervals + 1) * u32::from(has(&[Classification::Suspected]));
         state.healthy_intervals =
             (state.healthy_intervals + u32::from(!is_silent)) * u32::from(is_healthy);
+        state.dependency_intervals +=
+            u32::from(self.dependency.is_some() && has(&[Classification::ServiceWorse]));
         if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back {
-            state.steps_back = 0;
+            (state.steps_back, state.dependency_intervals) = (0, 0);
         }
     }
 
@@ -340,6 +366,7 @@ impl Judge {
             is_late: self.is_late(rollout),
             is_complete: self.counted_intervals() >= needed && self.has_full_windows(rollout),
             awaits_callers: !self.has_begun() && rollout.is_live(),
+            dependency: self.dependency.as_ref().map(|(cause, _)| cause),
             past: state,
             has_full_controls: rollout.canaries.iter().all(|canary| {
                 let service = registry.service(&canary.service);

@@ -9,6 +9,7 @@
 //!   first share. The exceptions are row 1, the obstacles in [`restrict`], and a release that has
 //!   shipped.
 
+use trimtab_load::causes::LikelyCause;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::rollout::{Cause, Finding, IfHeld, Rollout, State};
 
@@ -39,6 +40,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) is_complete: bool,
     /// Whether Eureka callers do not use the weights of this step yet.
     pub(crate) awaits_callers: bool,
+    /// The dependency that likely causes the failures of a service.
+    pub(crate) dependency: Option<&'a LikelyCause>,
     /// How long the step has waited, how often the rollout has stepped back, and so on.
     pub(crate) past: &'a RolloutCheckpoint,
     /// Whether the controls have the capacity to take all calls back.
@@ -147,13 +150,28 @@ fn table(situation: &Situation<'_>) -> Decided {
 
     // 4. The whole service is worse than its baseline. A step back tests whether the canary is the
     // cause. Above the bake, a shipped release goes lower only if its control does well there.
-    let service = situation.find(Classification::ServiceWorse);
+    // But a dependency that fails after a change of its own is the better suspect, for some time.
+    let service =
+        situation
+            .find(Classification::ServiceWorse)
+            .map(|worse| match situation.dependency {
+                Some(cause) => with(worse, &cause.to_string()),
+                None => worse,
+            });
     if let Some(worse) = service.clone() {
         let mut services = situation.services.iter();
         let is_canary_alone =
             services.any(|service| service.only_side_beyond == Some(Side::Canary));
         let is_control_untested = is_above_repeated_bake && rollout.is_live() && !is_canary_alone;
         if rollout.step_back_target().is_some() && !is_control_untested {
+            if situation
+                .dependency
+                .is_some_and(|cause| cause.change.is_some())
+                && !is_canary_alone
+                && past.dependency_intervals < WAIT_MAX
+            {
+                return wait(u32::MAX, with(worse, "So the rollout waits at this step"));
+            }
             return (Action::StepBack, worse);
         }
     }

@@ -88,7 +88,7 @@ pub(crate) const SIGNALS: &[Signal] = &[
     },
     Signal {
         name: "outgoing-calls",
-        compares: "calls to other services for each call, and their failures, by --metrics",
+        compares: "calls to other services for each call, and their failures",
         threshold: Some((Threshold::new(1.5, 1.0), MetricUnit::Count)),
         exception: "+1% for their failures; at the end of the bake",
         source: Source::Means(resources::outgoing_calls, Decides::AtEndOfBake),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use trimtab_load::dependencies::Source;
 use trimtab_registry::name::{InstanceId, PartOf, ServiceName};
 use trimtab_registry::printable::chosen_name;
 use trimtab_registry::source::SourceName;
@@ -180,6 +181,28 @@ impl ClientConnection {
             Subject::Role(Role::Service(service)) => service.parse().ok(),
             _ => None,
         })
+    }
+
+    /// The source of the calls that this client reports. With TLS, only the certificate of the
+    /// named service proves it.
+    pub fn source_of_calls(&self, named: &str) -> Source {
+        let release = self.part_of(named);
+        let is_verified = release.as_ref().is_some_and(|release| match &self.subject {
+            Subject::Role(Role::Service(own)) => **own == *release.service.as_str(),
+            subject => *subject == Subject::PlainText,
+        });
+        Source {
+            release,
+            is_verified,
+        }
+    }
+
+    /// Whether it may report the calls of the Pods behind it. Without TLS, each client may.
+    pub fn is_gateway(&self) -> bool {
+        match &self.subject {
+            Subject::Role(Role::Reader(Some(name))) => name.starts_with("gateway."),
+            subject => *subject == Subject::PlainText,
+        }
     }
 
     pub fn identity(&self) -> Option<&Identity> {

@@ -1,13 +1,11 @@
 //! Asks all replicas for the acks of their callers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
 use tokio::time::{Instant, timeout};
 use trimtab_proto::internal::v1::{AcksRequest, AcksResponse, CallerAck, CallerCount};
-use trimtab_proto::v1::Dependency;
 use trimtab_registry::name::ServiceName;
 
 use crate::callers::cluster_acks::ClusterAcks;
@@ -75,36 +73,6 @@ impl AckCollector {
         self.merge(self.own_counts(services, &revisions), answers)
     }
 
-    /// The sums of [`ConnectedCallers::dependencies`] at the replicas that answer.
-    pub async fn dependencies(&self, service: &ServiceName) -> Vec<Dependency> {
-        let request = AcksRequest {
-            dependencies_of: service.to_string(),
-            ..AcksRequest::default()
-        };
-        let answers = self.peers.ask_all(ASK_TIMEOUT, &request).await;
-        let answers = answers.into_iter().filter_map(|(_, answer)| answer);
-        let mut sums = BTreeMap::<_, u32>::new();
-        for one in answers
-            .flat_map(|answer| answer.dependencies)
-            .chain(self.callers.dependencies(service))
-        {
-            let sum = sums
-                .entry((one.caller_service, one.caller_group, one.service))
-                .or_default();
-            *sum = sum.saturating_add(one.callers);
-        }
-        let sums =
-            sums.into_iter().map(
-                |((caller_service, caller_group, service), callers)| Dependency {
-                    caller_service,
-                    caller_group,
-                    service,
-                    callers,
-                },
-            );
-        sums.collect()
-    }
-
     async fn ask_others(
         &self,
         services: &[ServiceName],
@@ -117,7 +85,6 @@ impl AckCollector {
             route_revisions,
             ..AcksRequest::default()
         };
-        let mut removed = self.poller.running_peers();
         let mut answers = self.peers.ask_all(ASK_TIMEOUT, &request).await;
         // A removed replica is not asked, and only the next poll records its callers as lost.
         removed.retain(|replica| answers.iter().all(|(asked, _)| asked != replica));

@@ -19,7 +19,6 @@ use crate::callers::eureka::EurekaCallers;
 use crate::sparse_map;
 
 pub mod acked_revisions;
-mod dependencies;
 pub mod in_flight;
 mod polling;
 
@@ -438,6 +437,11 @@ impl ConnectedCallers {
                     secret: caller.secret,
                     name: caller.name.clone(),
                     zone: caller.zone.to_string(),
+                    part_of: caller
+                        .part_of
+                        .as_ref()
+                        .map(PartOf::to_string)
+                        .unwrap_or_default(),
                     refusal: caller.refusals.get(service).cloned().unwrap_or_default(),
                     ..ack
                 }

@@ -16,6 +16,7 @@ use crate::convert;
 mod address_conflicts;
 pub(crate) mod callers;
 mod calls;
+pub(super) mod causes;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
 mod instances;

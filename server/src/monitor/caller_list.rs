@@ -15,9 +15,7 @@ impl Monitor {
         self.cluster.require_caught_up()?;
         let route_revision = self.callers.applied_view(service)?.route_revision.0;
         let services = std::slice::from_ref(service);
-        let collector = &self.callers.ack_collector;
-        let (cluster, dependencies) =
-            tokio::join!(collector.collect(services), collector.dependencies(service));
+        let cluster = self.callers.ack_collector.collect(services).await;
         let changes = self.stored(service).await.changes;
         let _describing = self.describing.lock().await;
         let acks = cluster.acks(services, route_revision);
@@ -31,6 +29,7 @@ impl Monitor {
                 caller_id: caller.caller_id.clone(),
                 name: caller.name.clone(),
                 kind: caller.kind.clone(),
+                part_of: self.callers.part_of(caller),
                 zone: caller.zone.clone(),
                 replica_id: caller.replica,
                 revision: caller.revision,
@@ -40,7 +39,6 @@ impl Monitor {
             });
         Ok(CallerList {
             callers: callers.collect(),
-            dependencies,
             total: acks.callers as u32,
             confirmed: acks.confirmed() as u32,
             route_revision,

@@ -121,6 +121,7 @@ pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
         reachable: true,
         role: role(&status, monitor.cluster.raft.can_serve()).into(),
         sources: sources::statuses(monitor, |_| true),
+        has_webhook: monitor.webhook.is_some(),
         stuck_followers: status.stuck_followers,
         term: status.term,
         commit_index: status.commit,

@@ -64,7 +64,16 @@ impl Monitor {
         );
         let _describing = self.describing.lock().await;
         let details = ServiceDetails::new(self, &service, stored, facts.mass_expiries);
-        let mut described = describe(&view, &callers, load.recent().of(&service), &details);
+        let (load, part_of) = (load.recent(), |caller: &CallerAck| {
+            self.callers.part_of(caller)
+        });
+        let mut described = describe(&view, &callers, load.of(&service), &details, part_of);
+        alarms::causes::add(
+            &mut described,
+            &load.failing_dependencies,
+            &registry,
+            now_ms,
+        );
         described
             .alarms
             .splice(0..0, alarms::replica::for_services(self, possibly_stale));
@@ -104,6 +113,7 @@ fn describe(
     cluster: &ClusterAcks,
     load: &ServiceLoad,
     details: &ServiceDetails,
+    part_of: impl Fn(&CallerAck) -> String,
 ) -> DescribeResponse {
     let service = std::slice::from_ref(&view.service);
     let acks = cluster.acks(service, view.route_revision.0);
@@ -156,7 +166,7 @@ fn describe(
         third_party_callers: third_party
             .into_iter()
             .take(THIRD_PARTY_CALLERS_MAX)
-            .map(third_party_caller)
+            .map(|caller| third_party_caller(caller, part_of(caller)))
             .collect(),
         ..described
     }
@@ -169,14 +179,14 @@ pub(crate) fn overview(
     details: &ServiceDetails,
     callers: &CallerFacts<'_>,
 ) -> DescribeResponse {
-    let loads = &load.groups;
+    let (loads, is_scraped) = (load.shown(), load.is_scraped());
     let load_of = |group: &GroupName| {
         let load = loads.get(&Some(group.clone()));
         load.copied().unwrap_or_default()
     };
     let is_settled = details.settles_within.is_zero();
     let groups = view.groups.iter();
-    let by_weight = |group: &GroupName| load.by_weight(&Some(group.clone()), |load| load.calls);
+    let by_weight = |group: &GroupName| if is_scraped { load_of(group).calls } else { load.by_weight(&Some(group.clone()), |load| load.calls) };
     // u128, because a caller can report huge counts.
     let calls_in_all: u128 = groups
         .clone()
@@ -194,7 +204,10 @@ pub(crate) fn overview(
             *state
         };
         let status = group_status(group, state, tally, view.route.weights.get(group));
-        let status = with_load(status, load_of(group));
+        let mut status = with_load(status, load_of(group));
+        if is_scraped {
+            status.latency_estimate = mean_latency(&load_of(group), true);
+        }
         let share = (u128::from(by_weight(group)) * u128::from(WHOLE)).checked_div(calls_in_all);
         let share = share.and_then(|share| u32::try_from(share).ok());
         GroupStatus {
@@ -216,6 +229,8 @@ pub(crate) fn overview(
         totals: Some(ServiceTotals {
             calls: requests.calls,
             errors: requests.faults,
+            latency_mean: mean_latency(&loads.values().sum(), is_scraped),
+            is_scraped,
             ..ServiceTotals::default()
         }),
         service: view.service.to_string(),
@@ -252,8 +267,9 @@ fn third_party_callers<'a>(service: &ServiceName, cluster: &'a ClusterAcks) -> V
     callers
 }
 
-fn third_party_caller(caller: &CallerAck) -> ThirdPartyCaller {
+fn third_party_caller(caller: &CallerAck, part_of: String) -> ThirdPartyCaller {
     ThirdPartyCaller {
+        part_of,
         caller_id: caller.caller_id.clone(),
         kind: caller.kind.clone(),
         name: caller.name.clone(),
@@ -283,6 +299,20 @@ pub(super) fn group_status(
         is_lost: weight > 0 && tally.ready == 0 && tally.starting == 0,
         ..GroupStatus::default()
     }
+}
+
+/// Scraped calls have the sum of their latencies, but no histogram.
+fn mean_latency(load: &Load, is_scraped: bool) -> Option<prost_types::Duration> {
+    let of_scraped = || {
+        load.latency_total
+            .checked_div(load.successes().try_into().ok()?)
+    };
+    let mean = if is_scraped {
+        of_scraped()
+    } else {
+        load.mean_latency()
+    };
+    mean.filter(|mean| !mean.is_zero()).map(convert::duration)
 }
 
 fn with_load(status: GroupStatus, load: Load) -> GroupStatus {
@@ -363,7 +393,7 @@ mod tests {
             &cluster,
             &ServiceLoad::default(),
             &ServiceDetails::default(),
-        );
+ |_| String::new(),        );
         let ids = described
             .third_party_callers
             .iter()
@@ -391,7 +421,7 @@ mod tests {
             &cluster,
             &ServiceLoad::default(),
             &ServiceDetails::default(),
-        );
+ |_| String::new(),        );
         assert_eq!(described.third_party_callers.len(), THIRD_PARTY_CALLERS_MAX);
         assert_eq!(described.third_party_callers_total, 150);
     }

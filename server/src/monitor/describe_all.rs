@@ -96,7 +96,11 @@ impl Monitor {
                 })
             },
         );
-        let services = services.collect();
+        let (mut services, registry): (Vec<_>, _) =
+            (services.collect(), self.cluster.raft.registry());
+        for service in &mut services {
+            alarms::causes::add(service, &load.failing_dependencies, &registry, now_ms);
+        }
         let mut alarms = alarms::replica::for_services(self, possibly_stale);
         // Without a quorum one alarm about it is enough.
         if !possibly_stale {

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use tonic::Status;
 use trimtab_proto::HIDDEN_AFTER;
+use trimtab_proto::urgency::sort_by_urgency;
 use trimtab_proto::v1::{
     Alarm, DescribeAllRequest, DescribeResponse, Overview, Rollout, ServiceHealth, ServiceTotals,
 };
@@ -76,7 +77,7 @@ impl Column {
     }
 }
 
-fn is_unhealthy(service: &DescribeResponse) -> bool {
+pub(super) fn is_unhealthy(service: &DescribeResponse) -> bool {
     matches!(
         service.health(),
         ServiceHealth::Down | ServiceHealth::Degraded
@@ -96,8 +97,7 @@ impl Monitor {
             all.possibly_stale |= page.possibly_stale;
             all.more = page.more;
         }
-        // The sort is stable, so services with the same health stay sorted by name.
-        all.services.sort_by_cached_key(DescribeResponse::health);
+        sort_by_urgency(&mut all.services);
         // A service has no ended rollout after its route has changed again.
         let current = all.services.iter().flat_map(|service| &service.rollout);
         let current: HashSet<u64> = current.map(|rollout| rollout.id).collect();
@@ -154,11 +154,11 @@ impl RegistryStatus {
             service.service.contains(&search) || self.has_instance_with(service, &search)
         }));
         if let Some(column) = selection.sort {
-            found.sort_by(|a, b| {
-                let (first, second) = if selection.descending { (b, a) } else { (a, b) };
-                is_unhealthy(b)
-                    .cmp(&is_unhealthy(a))
-                    .then(column.compare(first, second))
+            // The unhealthy services keep their order, in which causes come before their symptoms.
+            found.sort_by(|a, b| match (is_unhealthy(a), is_unhealthy(b)) {
+                (false, false) if selection.descending => column.compare(b, a),
+                (false, false) => column.compare(a, b),
+                (of_a, of_b) => of_b.cmp(&of_a),
             });
         }
         let (total, matching) = (shown.count(), found.len());

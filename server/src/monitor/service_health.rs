@@ -39,12 +39,18 @@ fn gone_for(described: &DescribeResponse) -> Option<Duration> {
 fn health(described: &DescribeResponse) -> ServiceHealth {
     let serves = |group: &GroupStatus| group.intended_basis_points > 0 && group.ready > 0;
     let has_alarms = !described.alarms.is_empty();
+    // Ten failures in the window raise an alarm. A service with few calls never has so many.
+    let ServiceTotals { calls, errors, .. } = described.totals.unwrap_or_default();
+    let mostly_fails =
+        errors >= 2 && errors >= calls - errors.min(calls) && described.settles_within.is_none();
     if described.gone_for.is_some() {
         ServiceHealth::Gone
     } else if has_alarms && described.groups.iter().any(serves) {
         ServiceHealth::Degraded
     } else if has_alarms {
         ServiceHealth::Down
+    } else if mostly_fails {
+        ServiceHealth::Degraded
     } else if described.route.is_none() {
         ServiceHealth::Starting
     } else {
@@ -93,7 +99,7 @@ mod tests {
             ready: 3,
             calls: 205,
             errors: 7,
-        };
+         ..ServiceTotals::default() };
         assert_eq!(sum_up(catalog(1, 0)).totals, Some(expected));
     }
 

@@ -81,7 +81,6 @@ impl UnresponsiveTimeout {
 mod tests {
     use std::sync::Arc;
 
-    
     use tokio::time::timeout;
 
     use super::*;

@@ -105,6 +105,10 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         wall_clock::now_ms(),
     );
     let scraped = Vec::from_iter(std::iter::from_fn(|| scrapes.try_join_next()).filter_map(joined));
+    let (reports, started) = (
+        Arc::clone(&operations.callers.reports),
+        operations.cluster.started,
+    );
     let judge = move || {
         let mut controller = controller.lock();
         // This thread cannot be cancelled, so it may run when the next term has begun.
@@ -115,10 +119,12 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         for (target, at, result) in scraped {
             controller.add_scrape(&target, at, result);
         }
-        Some((
-            controller.scrape_targets(&registry),
-            controller.judge(&registry, &poll, now_ms),
-        ))
+        let targets = controller.scrape_targets(&registry);
+        let decisions = controller.judge(&registry, &poll, now_ms);
+        for (service, group, load) in controller.take_scraped() {
+            reports.add_scraped(started.elapsed(), service, group, &load);
+        }
+        Some((targets, decisions))
     };
     let (mut targets, decisions) = joined(spawn_blocking(judge).await)
         .flatten()

@@ -12,6 +12,8 @@ use tokio::time::sleep;
 use tonic::metadata::MetadataMap;
 use tonic::service::{AxumBody, AxumRouter, Routes};
 use tonic::{Code, Request, Response, Status};
+use trimtab_client::Balancer;
+use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 
@@ -51,6 +53,8 @@ pub(super) struct Instance {
     /// Locked during each call, with `--serial`.
     worker: Mutex<()>,
     headers: HeaderMap,
+    /// The service that each call needs, with `--calls`.
+    dependency: Option<CatalogClient<Balancer>>,
 }
 
 impl Instance {
@@ -59,6 +63,7 @@ impl Instance {
         id: &str,
         handling: Handling,
         faults: watch::Receiver<Faults>,
+        dependency: Option<CatalogClient<Balancer>>,
     ) -> Result<Self, CliError> {
         let mut headers = HeaderMap::new();
         for (name, text) in [(RELEASE_HEADER, group), (INSTANCE_HEADER, id)] {
@@ -75,6 +80,7 @@ impl Instance {
             calls: AtomicU64::new(0),
             worker: Mutex::new(()),
             headers,
+            dependency,
         })
     }
 
@@ -120,6 +126,10 @@ impl Instance {
         };
         sleep(faults.slowed(self.handling.latency)).await;
         drop(worker);
+        if let Some(mut dependency) = self.dependency.clone() {
+            let answer = dependency.get_item(GetItemRequest::default()).await;
+            answer.map_err(|_| Status::internal("a dependency has failed"))?;
+        }
         let number = if self.handling.random {
             rand::random()
         } else {

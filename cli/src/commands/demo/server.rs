@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use trimtab_client::{Client, DRAIN_TIMEOUT};
+use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 
 use super::catalog::{Handling, Instance};
 use super::faults::Faults;
@@ -55,6 +56,10 @@ pub(super) struct ServerArgs {
     #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
     listen: SocketAddr,
 
+    /// Call this service of demo servers for each call, and fail if that call fails
+    #[arg(long, value_name = "SERVICE", conflicts_with = "no_register")]
+    calls: Option<String>,
+
     /// The zone it runs in
     #[arg(long)]
     zone: Option<String>,
@@ -75,6 +80,13 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
     let mut stdin = PipedLines::of_stdin();
     let client = (!args.no_register).then(|| global.client(&args.id));
     let client = client.transpose()?;
+    let dependency = match &args.calls {
+        Some(service) => {
+            let caller = global.build_client(Client::builder().name(&args.id).part_of(&args.service, &args.group))?;
+            Some(CatalogClient::new(caller.service(service).await?))
+        }
+        None => None,
+    };
     let faults = watch::Sender::new(args.faults);
     let stopping = CancellationToken::new();
     let ids = match args.instances {
@@ -83,7 +95,13 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
     };
     let mut instances = JoinSet::new();
     for id in ids {
-        let instance = Instance::new(&args.group, &id, args.handling, faults.subscribe())?;
+        let instance = Instance::new(
+            &args.group,
+            &id,
+            args.handling,
+            faults.subscribe(),
+            dependency.clone(),
+        )?;
         let args = ServerArgs { id, ..args.clone() };
         let stopping = stopping.clone();
         match client.clone() {

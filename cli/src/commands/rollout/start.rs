@@ -94,6 +94,11 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
             "joined rollout {id}, which keeps its plan{advice}"
         ));
     }
+    for target in rollout.targets.iter().filter(|_| !started.joined) {
+        for warning in crate::commands::check::warnings(context, &target.service).await {
+            output.warn(&warning);
+        }
+    }
     let waits = args.waiting.waits(output.is_attended()) || args.check.is_set();
     if waits && !started.dry_run {
         for warning in &started.warnings {

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use trimtab_proto::v1::{Alarm, DescribeAllResponse, DescribeResponse, Rollout, ServiceHealth};
+use trimtab_proto::urgency::sort_by_urgency;
+use trimtab_proto::v1::{Alarm, DescribeAllResponse, Rollout, ServiceHealth};
 
-use super::service::ready_cell;
-use super::{HIDDEN_AFTER, callers_cell, error_cell, rollout_line};
+use super::service::{latency_cell, ready_cell};
+use super::{HIDDEN_AFTER, callers_cell, error_cell, rate_cell, rollout_line};
 use crate::output::alarm;
 use crate::output::format::format_count;
 use crate::output::rollout::has_ended;
@@ -33,8 +34,7 @@ impl Listing {
         let services = &mut overview.services;
         let count = services.len();
         services.retain(|status| all || status.gone_for() < Some(HIDDEN_AFTER));
-        // The sort is stable, so services with the same health stay sorted by name.
-        services.sort_by_key(DescribeResponse::health);
+        sort_by_urgency(services);
         let hidden = count - services.len();
         Self { overview, hidden }
     }
@@ -75,7 +75,7 @@ impl Listing {
 
     fn table(&self) -> Table {
         let mut table = Table::new(&[
-            "SERVICE", "ROUTE", ">READY", ">CALLS", ">ERRORS", ">CALLERS",
+            "SERVICE", "ROUTE", ">READY", ">CALLS", ">ERRORS", ">LATENCY", ">CALLERS",
         ]);
         for status in &self.overview.services {
             let style = match status.health() {
@@ -88,13 +88,20 @@ impl Listing {
                 .route
                 .as_ref()
                 .map_or("none yet".to_owned(), route_line);
+            let indent = status.likely_cause().map_or("", |_| "└ ");
             let totals = status.totals.unwrap_or_default();
             table.row([
-                Cell::styled(status.service.clone(), style),
+                Cell::styled(format!("{indent}{}", status.service), style),
                 route.into(),
                 ready_cell(totals.ready, totals.instances, status.gone_for()),
-                format_count(totals.calls).into(),
+                rate_cell(totals.calls, status.window()),
                 error_cell(totals.calls, totals.errors),
+                latency_cell(
+                    totals
+                        .latency_mean
+                        .as_ref()
+                        .and_then(trimtab_proto::duration::parse),
+                ),
                 callers_cell(status.callers_confirmed, status.callers),
             ]);
         }
@@ -130,6 +137,8 @@ fn is_recent(rollout: &Rollout) -> bool {
 mod tests {
     use trimtab_proto::v1::ServiceTotals;
 
+    use trimtab_proto::v1::DescribeResponse;
+
     use super::*;
     use crate::testing::{alarm, catalog};
 
@@ -157,7 +166,7 @@ mod tests {
                 ready: instances,
                 calls: 10_000,
                 errors: 50,
-            }),
+             ..ServiceTotals::default() }),
             alarms: alarms.iter().copied().map(alarm).collect(),
             ..catalog()
         }

@@ -51,7 +51,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         is_long_gone && group.intended_basis_points == 0 && !all
     };
     let (hidden, shown): (Vec<_>, Vec<_>) = status.groups.iter().partition(is_hidden);
-    text.push_str(&group_table(&shown, status.settles_within()));
+    text.push_str(&group_table(&shown, status));
     if status.no_instance_calls > 0 {
         let note = format!(
             "calls that failed because no instance accepted them, not in the table: {}",
@@ -96,7 +96,9 @@ fn callers(status: &DescribeResponse) -> String {
         .third_party_callers
         .iter()
         .any(|caller| caller.kind == eureka::CALLER_KIND);
-    let unreported = if has_eureka {
+    let unreported = if status.totals.is_some_and(|totals| totals.is_scraped) {
+        "note: callers report nothing, so the calls are from the instances' metrics\n"
+    } else if has_eureka {
         "note: Eureka callers report nothing. Their calls and failures are NOT counted here\n"
     } else {
         ""
@@ -107,7 +109,7 @@ fn callers(status: &DescribeResponse) -> String {
     )
 }
 
-fn group_table(groups: &[&GroupStatus], settles_within: Option<Duration>) -> String {
+fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
     let mut table = Table::new(&[
         "GROUP",
         "STATE",
@@ -120,7 +122,7 @@ fn group_table(groups: &[&GroupStatus], settles_within: Option<Duration>) -> Str
         ">P99",
     ]);
     let percent = |share: u32| Percent::from_basis_points(share).to_string();
-    let unknown = match settles_within {
+    let unknown = match status.settles_within() {
         Some(_) => "settling",
         None => NOTHING,
     };
@@ -132,7 +134,7 @@ fn group_table(groups: &[&GroupStatus], settles_within: Option<Duration>) -> Str
             ready_cell(group.ready, group.instances, group.gone_for()),
             percent(group.intended_basis_points).into(),
             observed.unwrap_or(unknown.to_owned()).into(),
-            format_count(group.calls).into(),
+            super::rate_cell(group.calls, status.window()),
             error_cell(group.calls, group.errors),
             median_cell(group),
             latency_cell(group.latency_p99()),
@@ -214,7 +216,7 @@ fn statuses(status: &DescribeResponse) -> String {
             format_count(entry.method_calls).into(),
         ]);
     }
-    table.fit(0, 20);
+    table.fit_keeping_end(0, 20);
     table.render()
 }
 
@@ -314,7 +316,10 @@ fn third_party_callers(status: &DescribeResponse) -> String {
         };
         table.row([
             caller.kind.clone().into(),
-            caller.name.clone().into(),
+            match caller.part_of.as_str() {
+                "" => caller.name.clone().into(),
+                release => format!("{release} ({})", caller.name).into(),
+            },
             caller.replica_id.to_string().into(),
             caller.revision.to_string().into(),
             follows,
@@ -355,7 +360,7 @@ fn median_cell(group: &GroupStatus) -> Cell {
     }
 }
 
-fn latency_cell(latency: Option<Duration>) -> Cell {
+pub(super) fn latency_cell(latency: Option<Duration>) -> Cell {
     latency
         .map_or_else(|| NOTHING.to_owned(), format_latency)
         .into()
@@ -453,7 +458,7 @@ note: latency is unknown, because callers report none: v41
 
     #[test]
     fn callers_without_our_client_are_listed_with_how_far_they_are() {
-        let caller = |kind: &str, name: &str, revision, refusal: &str| ThirdPartyCaller {
+        let caller = |kind: &str, name: &str, revision, refusal: &str| ThirdPartyCaller { part_of: String::new(),
             caller_id: String::new(),
             kind: kind.into(),
             name: name.into(),

@@ -92,6 +92,7 @@ pub(super) fn bootstrap(
     tls: Option<&Files>,
     services: &[String],
     args: &EnvoyArgs,
+    part_of: Option<&str>,
 ) -> Result<Value, CliError> {
     let from_registry = json!({
         "api_type": "GRPC",
@@ -133,7 +134,11 @@ pub(super) fn bootstrap(
         "overload_manager": { "resource_monitors": [connection_limit(args)] },
     });
     if let Some(listen) = args.listen {
-        for (field, value) in call_stats::bootstrap_fields(REPORTS) {
+        let part_of = args
+            .gateway
+            .as_ref()
+            .map_or(part_of, |_| Some(call_stats::GATEWAY));
+        for (field, value) in call_stats::bootstrap_fields(REPORTS, part_of) {
             bootstrap[field] = value;
         }
         let resources = &mut bootstrap["static_resources"];

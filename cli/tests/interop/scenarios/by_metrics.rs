@@ -37,7 +37,9 @@ pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
         (COUNTER, "10"),
     ];
     assert_found(&stage, counts);
-    let screen = stage.registry.print(&["rollout", "metrics", SERVICE, "v1"]);
+    let screen = stage
+        .registry
+        .print(&["check", SERVICE, "--instance", "v1"]);
     assert!(
         screen.contains("/orders/{id}") && !screen.contains("not judged"),
         "{screen}"
@@ -111,7 +113,7 @@ fn start_shop(
     (process, address)
 }
 
-/// Asserts the values that `rollout metrics` finds at v1. An exporter counts a call shortly after
+/// Asserts the values that `check` finds at v1. An exporter counts a call shortly after
 /// its response.
 #[track_caller]
 fn assert_found<const N: usize>(stage: &Stage, expected: [(&str, &str); N]) {
@@ -120,9 +122,9 @@ fn assert_found<const N: usize>(stage: &Stage, expected: [(&str, &str); N]) {
         let inspect = ["rollout", "metrics", SERVICE, "v1"];
         let counter = format!("must-not-rise={COUNTER}");
         let flags = ["--counter", &counter, "--output=json", "--timeout=1m"];
-        let printed = stage.registry.print(&[inspect, flags].concat());
+        let printed = stage.registry.run(&[inspect, flags].concat()).stdout;
         let answer: Value = serde_json::from_str(&printed).expect("JSON");
-        let metrics = answer["metrics"].as_array().expect("metrics");
+        let metrics = answer["metrics"]["metrics"].as_array().expect("metrics");
         let found = |name| metrics.iter().find(|metric| metric["name"] == name);
         let names = expected.keys().copied();
         names

@@ -1,8 +1,8 @@
-//! Each client names its own release, and the registry lists that as a dependency.
+//! Each client names its own release, and the registry counts its calls as a dependency.
 
 use std::path::Path;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use trimtab_tests::eventually::wait_until;
 
 use crate::callers::probe::{Probe, Request, Setup};
@@ -24,26 +24,22 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     });
     let http = stage.registry.port(1, "http");
     table::row("names its own service and release", &probes, |probe| {
-        let expected = json!({
-            "caller_service": "shop",
-            "caller_group": format!("{:?}", probe.kind),
-            "service": SERVICE,
-            "callers": 1,
-        });
-        probe.call(&Request::default());
-        wait_until(&format!("the dependency {expected}"), || {
-            let callers = callers(http);
-            let dependencies = callers["dependencies"].as_array()?;
-            dependencies.contains(&expected).then_some(())
+        let group = format!("{:?}", probe.kind);
+        wait_until(&format!("the calls of shop {group}"), || {
+            probe.call(&Request::default());
+            let map = map(http);
+            let mut all = map["dependencies"].as_array()?.iter();
+            let own = all.find(|own| own["caller_service"] == "shop" && own["caller_group"] == group)?;
+            (own["service"] == SERVICE && own["calls"] != 0 && own["errors"] == 0).then_some(())
         });
         Cell::judged("yes".to_owned(), true)
     });
 }
 
-fn callers(http: &str) -> Value {
+pub(super) fn map(http: &str) -> Value {
     // With HTTP/1.0, the body is not chunked and ends with the connection.
     let request =
-        format!("GET /api/v1/services/{SERVICE}/callers HTTP/1.0\r\nhost: {http}\r\n\r\n");
+        format!("GET /api/v1/map HTTP/1.0\r\nhost: {http}\r\n\r\n");
     let response = plain::send(http, &request);
     assert_eq!(response.status, 200);
     serde_json::from_reader(response.connection).expect("JSON")

@@ -98,6 +98,17 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
         }
     }
 
+    // The gateway finds the release of a caller by the address from which it connects.
+    let _pod = ground.registry.register("web", "v7", "pod", "127.0.0.1:1");
+    let http = ground.registry.port(1, "http");
+    wait_until("the calls of web v7", || {
+        assert_eq!(get("catalog"), "v1");
+        let map = super::dependencies::map(http);
+        let mut all = map["dependencies"].as_array()?.iter();
+        let found = all.find(|own| own["caller_service"] == "web" && own["caller_group"] == "v7")?;
+        (found["calls"] != 0 && found["errors"] == 0 && found["latency_mean_ms"].is_number()).then_some(())
+    });
+
     decide("deny", "east/catalog");
     wait_for("404");
 }

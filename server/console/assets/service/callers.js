@@ -11,8 +11,9 @@ import { sortingBy } from '../sorting.js';
 
 const PAGE_SIZE = 25;
 const COLUMNS = ['Caller', 'Route', 'Kind', 'Zone', '>Revision', '>Replica'];
+const title = (/** @type {CallerDetail} */ { part_of, name, caller_id }) => part_of.replace('/', ' ') || name || caller_id;
 const SORTING = sortingBy({
-  Caller: (/** @type {CallerDetail} */ { name, caller_id }) => name || caller_id,
+  Caller: title,
   Kind: ({ kind }) => kind,
   Zone: ({ zone }) => zone,
   Revision: ({ revision }) => revision,
@@ -49,7 +50,7 @@ function row(caller) {
   return {
     key: `${caller.replica_id} ${caller.caller_id}`,
     cells: [
-      [caller.name || caller.caller_id, caller.name && h('p.detail', {}, caller.caller_id)],
+      [title(caller), h('p.detail', {}, [caller.part_of && caller.name, title(caller) !== caller.caller_id && caller.caller_id].filter(Boolean).join(' · '))],
       routeState(caller),
       caller.kind || 'Client crate',
       caller.zone || NOTHING,

@@ -2,37 +2,42 @@
 
 /** @import { Child } from '../dom.js' */
 /** @import { Polled } from '../polled.js' */
-/** @import { CallerList, Dependency } from 'trimtab-api' */
+/** @import { ServiceMap } from 'trimtab-api' */
 import { ROOT, servicePath } from '../api.js';
-import { warnings } from '../dialog.js';
 import { h } from '../dom.js';
-import { NOTHING, count } from '../format.js';
+import { NOTHING, latency, percent, rate, ratio } from '../format.js';
 import { loadingState, table } from '../parts.js';
 
-/** @type {(service: string, list: Polled<CallerList>) => Child} */
-export function dependenciesTab(service, list) {
-  const answer = list.poll();
-  return [loadingState('the dependencies', list), answer && [
-    warnings(answer.warnings),
-    h('p.toolbar.muted', {}, 'From the services that connected callers watch. Callers by DNS or a gateway name no ',
-      'service, and Eureka callers are not listed.'),
+const COLUMNS = ['Service', 'Calling release', '>Calls', '>Failed', '>Latency'];
+const FAILED_SHARE_MARKED = 0.01;
+
+/** @type {(service: string, map: Polled<ServiceMap>) => Child} */
+export function dependenciesTab(service, map) {
+  const answer = map.poll();
+  return [loadingState('the dependencies', map), answer && [
+    h('p.toolbar.muted', {}, h('span', {}, 'From the calls of the last 10 s. DNS and Eureka callers report none. ',
+      h('a.link', { href: `${ROOT}/map?service=${encodeURIComponent(service)}` }, 'Show on the map'))),
     h('div.dependencies', {},
-      direction('Called by', 'caller_service', answer.dependencies.filter((entry) => entry.service === service)),
-      direction('Calls', 'service', answer.dependencies.filter((entry) => entry.caller_service === service))),
+      direction('Called by', answer, service, ['service', 'caller_service']),
+      direction('Calls', answer, service, ['caller_service', 'service'])),
   ]];
 }
 
-/** @type {(title: string, other: 'service' | 'caller_service', entries: Dependency[]) => Child} */
-function direction(title, other, entries) {
-  const rows = entries.map(({ [other]: name, caller_group: group, callers }) => ({
+/** @typedef {'service' | 'caller_service'} End */
+
+/** @type {(title: string, map: ServiceMap, service: string, ends: [End, End]) => Child} */
+function direction(title, { dependencies, window_ms }, service, [own, other]) {
+  const entries = dependencies.filter((entry) => entry[own] === service);
+  const rows = entries.map(({ [other]: name, caller_group: group, calls, errors, latency_mean_ms: mean }) => ({
     key: `${name} ${group}`,
     cells: [
       name ? h('a.link', { href: `${ROOT}${servicePath(name)}?tab=dependencies` }, name) : h('span.muted', {}, 'Not named'),
       group || NOTHING,
-      count(callers),
+      rate(calls, window_ms),
+      h('span', { class: errors > calls * FAILED_SHARE_MARKED && 'over' }, percent(ratio(errors, calls))),
+      latency(mean),
     ],
   }));
-  return h('div', {}, h('h2.toolbar', {}, title), rows.length > 0
-    ? table(title, ['Service', 'Release of the callers', '>Callers'], rows)
-    : h('p.toolbar.muted', {}, 'None known.'));
+  return h('div', {}, h('h2.toolbar', {}, title),
+    rows.length > 0 ? table(title, COLUMNS, rows) : h('p.toolbar.muted', {}, 'None known.'));
 }

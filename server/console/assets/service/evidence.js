@@ -16,11 +16,11 @@ const TONES = { passes: 'good', inconclusive: 'warn', worse: 'bad' };
 /** @type {Record<string, (value: number) => string>} */
 const UNITS = { bytes, count, ratio: percent, milliseconds: latency };
 
-/** @param {Rollout} rollout */
-export function rolloutCard(rollout) {
+/** @type {(rollout: Rollout, isServiceFaulty: boolean) => import('../dom.js').Child} */
+export function rolloutCard(rollout, isServiceFaulty) {
   const [{ analysis, can_roll_back, controls }] = rollout.targets;
   const by = author(rollout);
-  return card('Rollout', rolloutBadge(rollout), h('div.card-body', {},
+  return card('Rollout', rolloutBadge(rollout, isServiceFaulty), h('div.card-body', {},
     h('div', {},
       h('p.rollout-state', {}, rolloutState(rollout)),
       h('p.muted', {},

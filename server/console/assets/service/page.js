@@ -2,14 +2,14 @@
 
 /** @import { Child } from '../dom.js' */
 /** @import { Page } from '../frame.js' */
-/** @import { CallerList, DescribeResponse, HistoryResponse } from 'trimtab-api' */
+/** @import { CallerList, DescribeResponse, HistoryResponse, ServiceMap } from 'trimtab-api' */
 import { parameter, setParameters } from '../address.js';
 import { alarmList, healthBadge } from '../alarms.js';
 import { ROOT, get, servicePath } from '../api.js';
 import { prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
 import { count, percent, rate, ratio } from '../format.js';
-import { empty, facts } from '../parts.js';
+import { empty, facts, notice } from '../parts.js';
 import { Polled } from '../polled.js';
 import { Stream } from '../stream.js';
 import { callersTab } from './callers.js';
@@ -36,6 +36,8 @@ export function servicePage(service) {
   const history = new Polled(30_000, () => get(`${servicePath(service)}/history`));
   /** @type {Polled<CallerList>} */
   const list = new Polled(2000, () => get(`${servicePath(service)}/callers`));
+  /** @type {Polled<ServiceMap>} */
+  const map = new Polled(2000, () => get(`/map?service=${encodeURIComponent(service)}`));
   const charts = chartsCard(service);
   const [instances, callers, events] = [instancesTab(service), callersTab(list), historyTab(service, history)];
 
@@ -45,12 +47,13 @@ export function servicePage(service) {
     return [
       status.alarms.length > 0 && h('div.card.problem', {}, alarmList(status.alarms)),
       warnings(status.warnings),
+      status.totals?.is_scraped && notice('info', 'Callers report nothing, so these calls are from the metrics of the instances.'),
       trafficCard(status, changes),
-      h('div.beside', {}, status.rollout && rolloutCard(status.rollout), charts(changes)),
+      h('div.beside', {}, status.rollout && rolloutCard(status.rollout, status.alarms.length > 0), charts(changes)),
       tabs(status, [
         { id: 'instances', name: 'Instances', total: status.totals?.instances, view: instances },
         { id: 'callers', name: 'Callers', total: status.callers, view: callers },
-        { id: 'dependencies', name: 'Dependencies', view: () => dependenciesTab(service, list) },
+        { id: 'dependencies', name: 'Dependencies', view: () => dependenciesTab(service, map) },
         { id: 'statuses', name: 'Statuses', total: statusesOf(status).length, view: statusesTab },
         { id: 'history', name: 'History', view: events },
         { id: 'policy', name: 'Policy', view: policyTab },

@@ -7,6 +7,8 @@ import { groupName } from '../groups.js';
 import { empty, table } from '../parts.js';
 import { sortingBy } from '../sorting.js';
 
+/** A longer method loses its front, because gRPC methods differ only at their ends. */
+const METHOD_MAX = 48;
 const COLUMNS = ['Method', 'Group', 'Status', '>Calls', '>Of the method'];
 const SORTING = sortingBy({
   Method: (/** @type {ReturnType<typeof statusesOf>[0]} */ { method }) => method,
@@ -28,7 +30,7 @@ export function statusesTab(described) {
   const rows = entries.map(({ group, method, status, is_failure, calls, method_calls }) => ({
     key: `${group} ${method} ${status}`,
     cells: [
-      h('code', {}, method),
+      h('code', { title: method }, method.length > METHOD_MAX ? `…${method.slice(1 - METHOD_MAX)}` : method),
       groupName(described.service, group),
       h('span', { class: is_failure && 'over' }, status),
       count(calls),

@@ -109,7 +109,8 @@ function lines({ service, groups }) {
 /** @type {(status: DescribeResponse, group: GroupStatus, isNewest: boolean) => Child} */
 function row(status, group, isNewest) {
   const { name, intended_basis_points: intended, observed_basis_points: observed } = group;
-  const hasAlarm = status.alarms.some((alarm) => alarm.kind === 'release_fails' && alarm.group === name);
+  const hasAlarm = status.alarms.some((alarm) =>
+    ['release_fails', 'calls_fail'].includes(alarm.kind) && alarm.group === name && !alarm.likely_cause);
   const estimate = group.latency_estimate_ms;
   return h('li', { key: name, class: colour(status.service, name), 'aria-label': name },
     h('div.flow-name', {}, groupName(status.service, name), h('span.muted', {}, role(status, group))),

@@ -137,12 +137,22 @@ pub(crate) fn check_name(
 }
 
 /// The service that a caller is part of, and its group if it is known.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PartOf {
     /// The caller's own service.
     pub service: ServiceName,
     /// The caller's own release.
     pub group: Option<GroupName>,
+}
+
+/// Writes `SERVICE` or `SERVICE/GROUP`.
+impl std::fmt::Display for PartOf {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.group {
+            Some(group) => write!(f, "{}/{group}", self.service),
+            None => write!(f, "{}", self.service),
+        }
+    }
 }
 
 /// Parses `SERVICE` or `SERVICE/GROUP`.

@@ -132,7 +132,7 @@ impl Release {
             None if control.counts_calls => {
                 ". The metrics of its instances show no more calls than probes explain".to_owned()
             }
-            None => ". The metrics of the control have no known series of calls: see `trimtab rollout metrics`".to_owned(),
+            None => ". The metrics of the control have no known series of calls: see `trimtab check SERVICE`".to_owned(),
         }
     }
 }

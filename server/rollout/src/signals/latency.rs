@@ -241,7 +241,7 @@ impl Latency {
                  small slowdowns, and open streams can hide any. Instances with --metrics can \
                  report them",
             ),
-            _ => Some("the metrics have no latency: see `trimtab rollout metrics`"),
+            _ => Some("the metrics have no latency: see `trimtab check SERVICE`"),
         };
         self.verdict.judge(
             context,

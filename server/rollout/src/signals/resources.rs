@@ -1,6 +1,8 @@
 //! The sources of `cpu`, `outgoing-calls`, `growth` and `counters`. They read what the instances
 //! count themselves.
 
+use std::collections::BTreeSet;
+
 use trimtab_load::scrape::names::{Metric, Peer};
 use trimtab_load::scrape::series::Selector;
 use trimtab_load::threshold::Threshold;
@@ -55,27 +57,54 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
     })])
 }
 
-/// A cold cache can cause one more outgoing call for each call, which the margin allows.
+/// A cold cache can cause one more outgoing call for each call, which the margin allows. The
+/// metrics of the instances come first, because they also have the calls to databases.
 pub(super) fn outgoing_calls(
     context: &Context<'_>,
-    _: &Interval,
+    interval: &Interval,
     settings: &Settings,
 ) -> Observations {
+    let sides = &interval.outgoing;
+    match scraped_outgoing_calls(context, settings) {
+        Err(reason) if sides.canary.is_empty() || sides.control.is_empty() => Err(format!(
+            "{reason}, and not both releases report calls of their own"
+        )),
+        Err(_) => Ok(reported_outgoing_calls(interval, settings.threshold)),
+        scraped => scraped,
+    }
+}
+
+fn reported_outgoing_calls(interval: &Interval, threshold: Threshold) -> Vec<Observed> {
+    let outgoing = &interval.outgoing;
+    let services = BTreeSet::from_iter(outgoing.canary.keys().chain(outgoing.control.keys()));
+    let observed = services.into_iter().flat_map(|service| {
+        let calls = |side| outgoing[side].get(service).copied().unwrap_or_default();
+        let noun = format!("calls to {service}");
+        let for_each_call = |side| {
+            Tally::new(
+                calls(side).calls as f64,
+                interval.sides[side].load.calls as f64,
+            )
+        };
+        let failed = |side| Tally::new(calls(side).errors as f64, calls(side).calls as f64);
+        [
+            detail(
+                per_call_rule(&noun, threshold),
+                Sides::from_fn(for_each_call),
+            ),
+            detail(failed_rule(&noun, threshold), Sides::from_fn(failed)),
+        ]
+    });
+    observed.collect()
+}
+
+fn scraped_outgoing_calls(context: &Context<'_>, settings: &Settings) -> Observations {
     let (releases, mut observed) = (releases(context)?, Vec::new());
     let peers = Peer::ALL.into_iter();
     for peer in peers.filter(|peer| has_series(releases, Metric::Outgoing(*peer))) {
         let (outgoing, noun) = (Metric::Outgoing(peer), Metric::Outgoing(peer).noun());
         observed.push(per_call(noun, outgoing, releases, settings.threshold));
-        let (name, threshold) = (
-            format!("failed {noun}"),
-            Threshold::new(settings.threshold.ratio, 0.01),
-        );
-        let rule = Rule::new(
-            &name,
-            &format!("rate of {name}"),
-            MetricUnit::Ratio,
-            threshold,
-        );
+        let rule = failed_rule(noun, settings.threshold);
         observed.push(observe(rule, releases, |release| {
             Tally::new(
                 release.latest.count(Metric::Failed(peer)),
@@ -185,16 +214,40 @@ fn per_call(
     releases: Sides<&Release>,
     threshold: Threshold,
 ) -> Observed {
-    let subject = format!("number of {name} for each call");
-    let rule = Rule::new(name, &subject, MetricUnit::Unspecified, threshold);
-    observe(rule, releases, |release| {
+    observe(per_call_rule(name, threshold), releases, |release| {
         Tally::new(release.latest.count(metric), release.latest.calls)
     })
 }
 
+fn per_call_rule(name: &str, threshold: Threshold) -> Rule {
+    Rule::new(
+        name,
+        &format!("number of {name} for each call"),
+        MetricUnit::Unspecified,
+        threshold,
+    )
+}
+
+fn failed_rule(noun: &str, threshold: Threshold) -> Rule {
+    let (name, threshold) = (
+        format!("failed {noun}"),
+        Threshold::new(threshold.ratio, 0.01),
+    );
+    Rule::new(
+        &name,
+        &format!("rate of {name}"),
+        MetricUnit::Ratio,
+        threshold,
+    )
+}
+
 fn observe(rule: Rule, releases: Sides<&Release>, tally: impl Fn(&Release) -> Tally) -> Observed {
-    // Few events can decide such a mean, as they can that of one method.
-    let (scope, sides) = (Scope::Detail, releases.map(|release| tally(release).into()));
+    detail(rule, releases.map(tally))
+}
+
+/// Few events can decide such a mean, as they can that of one method.
+fn detail(rule: Rule, tallies: Sides<Tally>) -> Observed {
+    let (scope, sides) = (Scope::Detail, tallies.map(Into::into));
     let rule = Rule { scope, ..rule };
     Observed { rule, sides }
 }

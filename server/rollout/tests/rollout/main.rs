@@ -12,6 +12,7 @@
 
 mod cases;
 mod decisions;
+mod dependencies;
 mod evidence;
 mod leader;
 mod metrics;

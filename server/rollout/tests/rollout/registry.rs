@@ -145,6 +145,22 @@ impl Log {
         }));
     }
 
+    /// Registers v1 and v2 of a further service, and gives v2 all calls.
+    pub(crate) fn ship_by_hand(&mut self, service: &str) {
+        self.grow(service, "v1");
+        self.grow(service, "v2");
+        let shifts = vec![ServiceShift {
+            service: service.parse().unwrap(),
+            target: Target::SwitchTo("v2".parse().unwrap()),
+            expected: None,
+            min_ready: None,
+            policy: None,
+            rules: None,
+        }];
+        let change = Change { at_ms: self.now_ms, ..Change::default() };
+        self.apply(&Command::Shift(Shift { shifts, change }));
+    }
+
     pub(crate) fn set_policy(&mut self, policy: RoutePolicy) {
         let shifts = vec![ServiceShift {
             service: "s".parse().unwrap(),

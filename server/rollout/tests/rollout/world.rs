@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trimtab_load::dependencies::{Calls, Dependencies, Source};
+use trimtab_load::load::Load;
 use trimtab_load::history::History;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
@@ -60,6 +62,7 @@ pub(crate) fn taking(latency_ms: f64) -> Release {
 pub(crate) struct Replica {
     pub(crate) process_id: u64,
     pub(crate) is_silent: bool,
+    dependencies: Dependencies,
     /// By service, group and instance.
     totals: BTreeMap<(String, &'static str, String), Totals>,
 }
@@ -85,6 +88,8 @@ pub(crate) struct World {
     pub(crate) reports_latencies: bool,
     /// Whether callers report the calls that did not reach their release.
     pub(crate) reports_unreachable: bool,
+    /// Whether callers prove which service they belong to.
+    pub(crate) are_callers_verified: bool,
     pub(crate) canary: Release,
     pub(crate) control: Release,
     /// The part of all calls that also fail, by the share of the canary.
@@ -134,7 +139,8 @@ impl World {
             calls_per_second: 100.0,
             reports_latencies: true,
             reports_unreachable: false,
-            canary: HEALTHY,
+are_callers_verified: true,
+ canary: HEALTHY,
             control: HEALTHY,
             seconds: 0,
             teardowns: Vec::new(),
@@ -224,10 +230,17 @@ impl World {
         }
     }
 
-    fn poll(&self) -> Poll {
+    /// Reports calls from a release, such as "s/v1", to another service.
+    pub(crate) fn report(&mut self, from: &str, to: &str, calls: u64, errors: u64) {
+        let source = Source { release: from.parse().ok(), is_verified: self.are_callers_verified };
+        let (now, calls) = (Duration::from_millis(self.log.now_ms), Calls::of(&Load { calls, errors, ..Load::default() }));
+        self.replicas[1].dependencies.add(now, &source, &to.parse().unwrap(), calls);
+    }
+
+    pub(crate) fn poll(&self) -> Poll {
         let mut poll = Poll::default();
         for (id, replica) in (1..).zip(&self.replicas) {
-            poll.add(id, (!replica.is_silent).then(|| replica.answer()));
+            poll.add(id, (!replica.is_silent).then(|| replica.answer(self.log.now_ms)));
         }
         poll
     }
@@ -346,7 +359,7 @@ impl Replica {
             .errors += failed;
     }
 
-    fn answer(&self) -> LoadResponse {
+    fn answer(&self, now_ms: u64) -> LoadResponse {
         let totals = self
             .totals
             .iter()
@@ -372,7 +385,8 @@ impl Replica {
             });
         LoadResponse {
             services: totals.collect(),
-            process_id: self.process_id,
+process_id: self.process_id,
+ dependencies: self.dependencies.messages(Duration::from_millis(now_ms), &["s".parse().unwrap()], false),
             ..LoadResponse::default()
         }
     }

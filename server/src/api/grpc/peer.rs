@@ -67,7 +67,9 @@ impl PeerService {
                     parts.cluster.started.elapsed(),
                     service_names(&request.services)?,
                 );
-                Answer::Load(if request.all_groups {
+                Answer::Load(if request.all_dependencies {
+                    parts.callers.reports.all_dependencies(now)
+                } else if request.all_groups {
                     parts.callers.reports.active_groups(now)
                 } else {
                     parts
@@ -101,12 +103,6 @@ impl PeerService {
 
     async fn acks(&self, request: AcksRequest) -> Result<AcksResponse, Status> {
         let services = service_names(&request.services)?;
-        if let Ok(service) = request.dependencies_of.parse() {
-            return Ok(AcksResponse {
-                dependencies: self.parts.callers.connected.dependencies(&service),
-                ..AcksResponse::default()
-            });
-        }
         let collector = &self.parts.callers.ack_collector;
         Ok(if request.route_revisions.is_empty() {
             collector.confirmed(&services, request.when_confirmed).await;

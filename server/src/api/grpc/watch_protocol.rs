@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
+use trimtab_load::dependencies::Source;
 use trimtab_load::load::called;
 use trimtab_proto::REPORTED_INSTANCES_MAX;
 use trimtab_proto::v1::{
@@ -63,6 +64,8 @@ pub struct WatchStream {
     services: HashMap<ServiceName, WatchedService>,
     connection: Option<ConnectionId>,
     report_limit: ReportLimit,
+    /// The release whose calls the reports have.
+    source: Source,
 }
 
 #[derive(Debug)]
@@ -110,6 +113,7 @@ impl WatchStream {
             services: HashMap::new(),
             connection: None,
             report_limit: ReportLimit::default(),
+            source: Source::default(),
         }
     }
 
@@ -220,6 +224,7 @@ impl WatchStream {
             .add_use(|| format!("caller {}", chosen_name(&hello.name)));
         let caller_id = self.client.with_owner(hello.caller_id);
         let name = self.client.own_id(&hello.name);
+        self.source = self.client.source_of_calls(&hello.part_of);
         let callers = &self.callers;
         self.connection = Some(if hello.observer {
             callers.connect_observer()
@@ -228,7 +233,7 @@ impl WatchStream {
             callers.set_details(
                 connection,
                 &chosen_name(&hello.zone),
-                self.client.part_of(&hello.part_of),
+                self.source.release.clone(),
             );
             connection
         });
@@ -328,6 +333,11 @@ impl WatchStream {
             }
         }
         let identity = self.client.identity().map(Identity::as_str);
+        self.reports.count_dependencies(
+            now,
+            &self.source,
+            loads.iter().map(|(subject, calls)| (subject, calls)),
+        );
         self.reports.report(now, identity, loads);
         self.callers.set_in_flight(connection, in_flight);
         Ok(())

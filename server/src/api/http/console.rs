@@ -10,7 +10,10 @@ use crate::net::admission::http_error::HttpError;
 
 macro_rules! assets {
     ($($name:literal,)*) => {
-        &[$(($name, include_str!(concat!("../../../console/assets/", $name))),)*]
+        &[
+            $(($name, include_str!(concat!("../../../console/assets/", $name))),)*
+            ("dagre.js", include_str!("../../../third_party/dagre/dagre.js")),
+        ]
     };
 }
 
@@ -30,6 +33,8 @@ const ASSETS: &[(&str, &str)] = assets![
     "groups.js",
     "logo.svg",
     "main.js",
+    "map.js",
+    "map/layout.js",
     "overview.js",
     "parts.js",
     "polled.js",
@@ -53,6 +58,7 @@ const ASSETS: &[(&str, &str)] = assets![
     "stream.js",
     "styles/base.css",
     "styles/charts.css",
+    "styles/map.css",
     "styles/pages.css",
     "styles/parts.css",
 ];

@@ -56,6 +56,12 @@ pub(super) struct HistoryQuery {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+pub(super) struct MapQuery {
+    service: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct LoadQuery {
     after: Option<String>,
 }
@@ -85,6 +91,21 @@ pub(super) async fn session(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         at: Some(convert::timestamp(wall_clock::now_ms())),
     }))
+}
+
+pub(super) async fn map(
+    State(parts): State<Parts>,
+    Query(query): Query<MapQuery>,
+) -> Answer<trimtab_proto::v1::ServiceMap> {
+    let center = query
+        .service
+        .map(|name| ServiceName::parse(&name))
+        .transpose()
+        .map_err(crate::errors::from_invalid)?;
+    if let Some(center) = &center {
+        require_service(&parts, center)?;
+    }
+    Ok(Json(parts.monitor.service_map(center.as_ref()).await?))
 }
 
 pub(super) async fn cluster(State(parts): State<Parts>, _: Query<Empty>) -> Json<StatusResponse> {

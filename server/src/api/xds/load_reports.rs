@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use tonic::{Status, Streaming};
+use trimtab_load::dependencies::Source;
 use trimtab_proto::xds::load_stats::v3::{LoadStatsRequest, LoadStatsResponse};
 use trimtab_tls::Identity;
 
@@ -35,6 +36,7 @@ pub(super) struct LoadReports {
 struct Reporter {
     connection: ConnectionId,
     reader: LoadReader,
+    source: Source,
 }
 
 impl Drop for LoadReports {
@@ -78,6 +80,9 @@ impl LoadReports {
         let latest = |service: &_| shared.views.latest(service);
         let report = reporter.reader.read(&request.cluster_stats, latest);
         let identity = self.client.identity().map(Identity::as_str);
+        shared
+            .reports
+            .count_dependencies(now, &reporter.source, &report.loads);
         shared.reports.report(now, identity, report.loads);
         shared
             .callers
@@ -128,6 +133,7 @@ impl Reporter {
         let name = connection.own_id(&client.name);
         Ok(Reporter {
             reader: LoadReader::of(&client),
+            source: connection.source_of_calls(&client.part_of),
             connection: shared.callers.connect_reporter(id, name, client.kind),
         })
     }

@@ -1,9 +1,11 @@
 //! The calls in one report of an xDS client, by group and instance (pure).
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trimtab_load::dependencies::Calls;
 use trimtab_load::load::{Called, Load};
 use trimtab_load::samples::Sampled;
 use trimtab_load::table::Row;
@@ -20,6 +22,8 @@ use crate::callers::views::encoded_view::Published;
 pub(super) struct Report {
     pub(super) loads: HashMap<Subject, Reported>,
     pub(super) in_flight: CallsByGroup,
+    /// Only from a gateway: the calls by the host that has made them, and the called service.
+    pub(super) origins: HashMap<(IpAddr, ServiceName), Calls>,
 }
 
 /// The cluster and the locality of some calls.

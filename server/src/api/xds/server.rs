@@ -27,6 +27,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::service_fn;
 use tracing::{info, warn};
+use trimtab_load::dependencies::Source;
 use trimtab_proto::xds::v1::ExportMetricsServiceRequest;
 use trimtab_tls::Identity;
 
@@ -35,8 +36,10 @@ use super::codec;
 use super::load_reports::LoadReports;
 use super::session::{Session, SharedState};
 use crate::api::Parts;
+use crate::api::xds::call_stats::config::{GATEWAY, PART_OF_HEADER};
 use crate::api::xds::snapshot_cache::SnapshotCache;
 use crate::auth::client_connection::ClientConnection;
+use crate::callers::Callers;
 use crate::net::admission::limits::BACKLOG;
 use crate::net::admission::quota::{Permit, Resource};
 use crate::net::bind::bind;
@@ -149,6 +152,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
     let closing = CancellationToken::new();
     let snapshots = Arc::new(SnapshotCache::default());
     let service = Service {
+        callers: Arc::clone(&parts.callers),
         closing: closing.clone(),
         shared: SharedState {
             started: parts.cluster.started,
@@ -187,6 +191,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
 #[derive(Clone, Debug)]
 struct Service {
     shared: SharedState,
+    callers: Arc<Callers>,
     closing: CancellationToken,
 }
 
@@ -202,10 +207,36 @@ impl Service {
         }
     }
 
-    fn count(&self, client: &ClientConnection, export: &ExportMetricsServiceRequest) {
+    fn count(
+        &self,
+        client: &ClientConnection,
+        part_of: &str,
+        export: &ExportMetricsServiceRequest,
+    ) {
         let (shared, now) = (&self.shared, self.shared.started.elapsed());
         let latest = |service: &_| shared.views.latest(service);
         let report = reader::read(now, export, &mut shared.reports.hang_limits.lock(), latest);
+        if client.is_gateway() && part_of == GATEWAY {
+            let origins = Vec::from_iter(report.origins.iter().map(|((host, service), calls)| {
+                let release = self.callers.release_at(*host);
+                (
+                    Source {
+                        is_verified: release.is_some(),
+                        release,
+                    },
+                    service,
+                    *calls,
+                )
+            }));
+            let origins = origins
+                .iter()
+                .map(|(source, service, calls)| (source, *service, *calls));
+            shared.reports.add_dependencies(now, origins);
+        } else {
+            shared
+                .reports
+                .count_dependencies(now, &client.source_of_calls(part_of), &report.loads);
+        }
         shared
             .reports
             .report(now, client.identity().map(Identity::as_str), report.loads);
@@ -228,9 +259,14 @@ impl Service {
             }
             Some("Export") => {
                 let service = self.clone();
+                let part_of = head
+                    .headers
+                    .get(PART_OF_HEADER)
+                    .and_then(|value| value.to_str().ok());
+                let part_of = part_of.unwrap_or_default().to_owned();
                 let done = codec::exports(body)
                     .take(1)
-                    .map_ok(move |export| service.count(&client, &export));
+                    .map_ok(move |export| service.count(&client, &part_of, &export));
                 Ok(codec::responses(done.take_until(until)))
             }
             _ => Err(Status::unimplemented("this port serves only xDS")),

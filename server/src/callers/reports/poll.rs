@@ -35,6 +35,7 @@ impl Callers {
                 services: page.iter().map(ToString::to_string).collect(),
                 all_groups: services.is_none(),
                 table: table.into(),
+                all_dependencies: false,
             };
             let answers = self.cluster.peers.ask_all(within, &request).await;
             if services.is_none() {
@@ -45,6 +46,23 @@ impl Callers {
             for (replica, answer) in answers {
                 poll.add(replica, answer);
             }
+        }
+        poll
+    }
+
+    /// All dependencies with a recent call.
+    pub(crate) async fn poll_dependencies(&self, within: Duration) -> Poll {
+        let (mut poll, cluster) = (Poll::default(), &self.cluster);
+        poll.add(
+            cluster.id,
+            Some(self.reports.all_dependencies(cluster.started.elapsed())),
+        );
+        let request = LoadRequest {
+            all_dependencies: true,
+            ..LoadRequest::default()
+        };
+        for (replica, answer) in cluster.peers.ask_all(within, &request).await {
+            poll.add(replica, answer);
         }
         poll
     }

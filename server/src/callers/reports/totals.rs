@@ -6,6 +6,7 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use trimtab_load::dependencies::{Calls, Dependencies, Source};
 use trimtab_load::load::{Called, Load};
 use trimtab_load::methods::Methods;
 use trimtab_load::samples::Samples;
@@ -32,6 +33,7 @@ pub struct Reports {
     services: Mutex<HashMap<ServiceName, ServiceTotals>>,
     drained: Mutex<HashMap<ServiceName, DrainedGroups>>,
     pub(crate) hang_limits: Mutex<HangLimits>,
+    dependencies: Mutex<Dependencies>,
 }
 
 /// What a load in a report is about.
@@ -68,6 +70,8 @@ struct Totals {
     instances: HashMap<(Called, InstanceId), Series>,
     /// The calls of each identity from its first fault on, without latencies.
     identities: HashMap<String, HashMap<Called, Series>>,
+    /// Only on the leader, during a rollout.
+    scraped: HashMap<Called, Series>,
 }
 
 // === impl Subject ===
@@ -111,6 +115,7 @@ impl Default for Reports {
             services: Mutex::default(),
             drained: Mutex::default(),
             hang_limits: Mutex::default(),
+            dependencies: Mutex::default(),
         }
     }
 }
@@ -174,6 +179,52 @@ impl Reports {
         }
     }
 
+    /// Counts the calls of a report as a dependency of the release that has made them.
+    pub fn count_dependencies<'a>(
+        &self,
+        now: Duration,
+        source: &Source,
+        loads: impl IntoIterator<Item = (&'a Subject, &'a Reported)>,
+    ) {
+        let of_groups = loads
+            .into_iter()
+            .filter(|(subject, _)| subject.instance.is_none());
+        self.add_dependencies(
+            now,
+            of_groups
+                .map(|(subject, reported)| (source, &subject.service, Calls::of(&reported.load))),
+        );
+    }
+
+    /// Adds calls from releases to services. Each service must exist.
+    pub(crate) fn add_dependencies<'a>(
+        &self,
+        now: Duration,
+        all: impl Iterator<Item = (&'a Source, &'a ServiceName, Calls)>,
+    ) {
+        let mut dependencies = self.dependencies.lock();
+        for (source, service, calls) in all {
+            dependencies.add(now, source, service, calls);
+        }
+    }
+
+    /// Adds the calls that a rollout has scraped, so that operators see them on each replica.
+    pub(crate) fn add_scraped(
+        &self,
+        now: Duration,
+        service: ServiceName,
+        group: GroupName,
+        load: &Load,
+    ) {
+        let mut services = self.services.lock();
+        let totals = &mut services.entry(service).or_default().by_weight;
+        totals
+            .scraped
+            .entry(Some(group))
+            .or_default()
+            .add(now, load);
+    }
+
     fn is_drained(&self, now: Duration, subject: &Subject) -> bool {
         let drained = self.drained.lock();
         let found = drained.get(&subject.service).zip(subject.called.as_ref());
@@ -209,7 +260,8 @@ impl Reports {
         };
         by_weight.retain_groups(&keep);
         by_name.retain_groups(&keep);
-        if by_weight.groups.is_empty() && by_name.groups.is_empty() {
+        if by_weight.groups.is_empty() && by_weight.scraped.is_empty() && by_name.groups.is_empty()
+        {
             services.remove(service);
         }
     }
@@ -220,7 +272,24 @@ impl Reports {
         services: &[ServiceName],
         table: TablePeriod,
     ) -> LoadResponse {
-        self.response(services, |totals| totals.messages(now, table).collect())
+        let callers = if table == TablePeriod::Total {
+            services
+        } else {
+            &[]
+        };
+        LoadResponse {
+            dependencies: self.dependencies.lock().messages(now, callers, false),
+            ..self.response(services, |totals| totals.messages(now, table).collect())
+        }
+    }
+
+    /// All dependencies with a recent call.
+    pub(crate) fn all_dependencies(&self, now: Duration) -> LoadResponse {
+        LoadResponse {
+            dependencies: self.dependencies.lock().messages(now, &[], true),
+            process_id: self.process_id,
+            ..LoadResponse::default()
+        }
     }
 
     /// The totals of each group with a recent report.
@@ -231,6 +300,7 @@ impl Reports {
             let active = groups.filter(|(_, series)| series.is_active(now));
             active
                 .map(|(called, series)| group_message(now, called, series))
+                .chain(totals.scraped_messages(now))
                 .collect()
         });
         response.hang_limits = self.hang_limits.lock().own(now);
@@ -272,6 +342,7 @@ impl Totals {
         });
         self.instances.retain(|(called, _), _| keep(called));
         self.groups.retain(|called, _| keep(called));
+        self.scraped.retain(|called, _| keep(called));
     }
 
     fn add_to_instance(&mut self, now: Duration, instance: (Called, InstanceId), load: &Load) {
@@ -326,7 +397,21 @@ impl Totals {
             },
             ..of_group((called, series))
         });
-        groups.chain(instances).chain(identities)
+        groups
+            .chain(instances)
+            .chain(identities)
+            .chain(self.scraped_messages(now))
+    }
+
+    fn scraped_messages(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {
+        let active = self
+            .scraped
+            .iter()
+            .filter(move |(_, series)| series.is_active(now));
+        active.map(move |(called, series)| LoadTotals {
+            is_scraped: true,
+            ..group_message(now, called, series)
+        })
     }
 }
 

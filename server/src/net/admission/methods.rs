@@ -85,7 +85,7 @@ static GRPC: &[Method] = &[
 
     row("/trimtab.v1.Rollouts/GetRollout", Read, LongRead, READS),
     row("/trimtab.v1.Rollouts/ListRollouts", Read, LongRead, READS),
-    row("/trimtab.v1.Rollouts/InspectMetrics", Deploy, Follow, "trimtab rollout metrics"),
+    row("/trimtab.v1.Rollouts/InspectMetrics", Deploy, Follow, "trimtab check"),
     row("/trimtab.v1.Rollouts/StartRollout", Deploy, Change, "trimtab rollout start"),
     row("/trimtab.v1.Rollouts/SteerRollout", Deploy, Change,
         "trimtab rollout pause, resume, promote or abort"),

@@ -169,6 +169,10 @@ fn classify<B>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::access::Access;
+    use crate::net::admission::methods::{self, Kind};
+
+    static METRICS: Method = methods::get("/metrics", Access::Read, Kind::LongRead);
 
     #[test]
     fn request_with_many_headers_or_an_unknown_path_is_refused() {
@@ -176,7 +180,8 @@ mod tests {
             let request = (0..headers).fold(Request::get(path), |request, number| {
                 request.header(format!("x-{number}"), "1")
             });
-            classify(&[],
+            classify(
+                &[&METRICS],
                 &request.body(()).expect("a request"),
                 false,
                 Protocols::Both,

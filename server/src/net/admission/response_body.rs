@@ -80,7 +80,6 @@ impl HttpBody for ResponseBody {
 mod tests {
     use futures_util::FutureExt as _;
     use http_body_util::{BodyExt as _, Full};
-    
 
     use super::*;
     use crate::auth::client_connection::ClientConnection;

@@ -41,14 +41,24 @@ const SERIES_MAX: u32 = 50_000;
 /// A point of a histogram has a kilobyte, and a replica accepts exports of 4 MiB.
 const POINTS_PER_EXPORT_MAX: u32 = 2_500;
 
+/// An export has no node, so this header of its request names the release that Envoy belongs to.
+pub(in crate::api::xds) const PART_OF_HEADER: &str = "trimtab-part-of";
+
+/// The value of that header for a gateway, whose calls belong to many releases.
+pub const GATEWAY: &str = "*";
+
+/// A gateway reports the Pod behind one of so many successful calls, and behind each other call.
+pub(super) const ORIGIN_SAMPLE: u64 = 10;
+
 /// An extension of Envoy. `kind` is its type, without `envoy.extensions.`.
 pub fn extension(name: &str, kind: &str, mut config: Value) -> Value {
     config["@type"] = json!(format!("type.googleapis.com/envoy.extensions.{kind}"));
     json!({ "name": name, "typed_config": config })
 }
 
-/// The fields of a bootstrap that export the statistics to the replicas in `cluster`.
-pub fn bootstrap_fields(cluster: &str) -> [(&'static str, Value); 4] {
+/// The fields of a bootstrap that export the statistics to the replicas in `cluster`. `part_of` is
+/// as in `trimtab.v1.Hello`.
+pub fn bootstrap_fields(cluster: &str, part_of: Option<&str>) -> [(&'static str, Value); 4] {
     let ours = json!({ "prefix": "trimtab." });
     let name = extension(
         "name",
@@ -62,8 +72,13 @@ pub fn bootstrap_fields(cluster: &str) -> [(&'static str, Value); 4] {
     );
     // An export that may have arrived is not sent again, because it would count twice.
     let retry = json!({ "retry_on": "connect-failure", "num_retries": 2 });
+    let headers = Vec::from_iter(part_of.map(|own| json!({ "key": PART_OF_HEADER, "value": own })));
     let sink = json!({
-        "grpc_service": { "envoy_grpc": { "cluster_name": cluster }, "retry_policy": retry },
+        "grpc_service": {
+            "envoy_grpc": { "cluster_name": cluster },
+            "retry_policy": retry,
+            "initial_metadata": headers,
+        },
         "report_counters_as_deltas": true,
         "report_histograms_as_deltas": true,
         "max_data_points_per_request": POINTS_PER_EXPORT_MAX,
@@ -105,7 +120,7 @@ pub(in crate::api::xds) fn filter(edge: &EdgeConfig) -> Value {
 }
 
 /// The access loggers of a connection manager. It must flush them each second.
-pub(in crate::api::xds) fn loggers() -> Vec<Value> {
+pub(in crate::api::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let [ended, open] = ["DownstreamEnd", "DownstreamPeriodic"]
         .map(|kind| json!({ "log_type_filter": { "types": [kind] } }));
     let any_code = |codes: &[(&str, u64)]| {
@@ -149,6 +164,22 @@ pub(in crate::api::xds) fn loggers() -> Vec<Value> {
         logger(&[&open], long_calls),
         logger(&[&ended, &unanswered], by_wait("cancelled", &cancel_wait())),
     ];
+    if edge.namespace.is_some() {
+        let by_origin =
+            format!("||%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%|{STATUS}|{TARGET}");
+        let sampled = json!({ "runtime_filter": {
+            "runtime_key": "trimtab.origin_sample",
+            "percent_sampled": { "numerator": 100 / ORIGIN_SAMPLE },
+            "use_independent_randomness": true,
+        } });
+        let successes = json!({ "counters": [
+            stat("origin_successes", &by_origin, None),
+            stat("origin_micros", &by_origin, Some(&latency)),
+        ] });
+        let others = json!({ "counters": [stat("origin_others", &by_origin, None)] });
+        loggers.push(logger(&[&ended, &sampled, &answered], successes));
+        loggers.push(logger(&[&ended, &names_instance(), &answered], others));
+    }
     for millis in WAITS_SECONDS.map(|seconds| seconds * 1_000) {
         // One flush of each call is in this second. Envoy's timers can be a little early.
         let [from, to] = [("GE", millis - 100), ("LE", millis + 899)]

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trimtab_load::dependencies::Calls;
 use trimtab_load::load::Load;
 use trimtab_load::samples::Sampled;
 use trimtab_load::table::{Row, Sums};
@@ -12,6 +13,7 @@ use trimtab_proto::latency::Latencies;
 use trimtab_proto::xds::v1::{ExportMetricsServiceRequest, HistogramDataPoint, KeyValue};
 use trimtab_registry::name::ServiceName;
 
+use super::config::ORIGIN_SAMPLE;
 use crate::api::xds::names;
 use crate::api::xds::report::{Report, Target};
 use crate::callers::reports::hang_limits::HangLimits;
@@ -137,6 +139,9 @@ fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, valu
         "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
             return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
         }
+        "trimtab.origin_successes" | "trimtab.origin_micros" | "trimtab.origin_others" => {
+            return count_origin(report, metric, key, target, value);
+        }
         "trimtab.samples" => return report.add_samples(target, key.sampled(), value),
         "trimtab.cancelled" | "trimtab.waiting" => {
             report.add_calls(target, key.sub_zone, load(status, value, true));
@@ -149,6 +154,26 @@ fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, valu
         _ => return,
     }
     report.add_row(target, key.method, key.row(sums));
+}
+
+/// Counts a call of a gateway for the host that has made it. Both loggers see calls of all
+/// statuses, and each status is taken from only one of them.
+fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
+    let Ok(host) = key.extra.parse() else {
+        return;
+    };
+    let estimate = value.saturating_mul(ORIGIN_SAMPLE);
+    let calls = match (metric, key.status.outcome() == Outcome::Success) {
+        ("trimtab.origin_successes", true) => Calls::of_successes(estimate, Duration::ZERO),
+        ("trimtab.origin_micros", true) => Calls::of_successes(0, Duration::from_micros(estimate)),
+        ("trimtab.origin_others", false) => Calls::of(&Load::of_status(key.status, value)),
+        _ => return,
+    };
+    let sum = report
+        .origins
+        .entry((host, target.service().clone()))
+        .or_default();
+    *sum = sum.merge(calls);
 }
 
 /// Failures `may_be_usual` if some callers always exceed a rate limit, or give up a long poll.

@@ -101,7 +101,7 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
     let mut filters = Vec::from_iter(edge.sticky.iter().map(|_| sticky::filter()));
     if edge.exports_calls {
         filters.push(call_stats::filter(edge));
-        manager["access_log"] = json!(call_stats::loggers());
+        manager["access_log"] = json!(call_stats::loggers(edge));
         manager["access_log_options"] = json!({ "access_log_flush_interval": "1s" });
     }
     filters.push(extension(

@@ -1,0 +1,179 @@
+//! `trimtab check`: verifies a setup, and says how to repair what is wrong.
+
+use clap::Args;
+use serde::Serialize;
+use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse};
+
+use crate::context::Context;
+use crate::error::{CliError, ExitCode};
+use crate::output::table::{BAD, GOOD, NOTICE, wrapped};
+
+mod forecast;
+mod registry;
+mod service;
+
+pub(crate) const EXAMPLES: &str = "\
+Without a service, it checks the replicas, TLS, the webhook, and whether any service has an alarm.
+With a service, it also checks its instances, callers, reports and metrics. It then says what a
+rollout of this service would judge, and how long that would take at the present rate of calls.
+
+A cross marks a fault, and the exit code is then 11. An exclamation mark means that Trimtab works,
+but could do more. The command changes nothing, and sends no event to the webhook.
+
+Examples:
+  trimtab check
+  trimtab check catalog
+  trimtab check catalog --instance v42-1 --counter must-not-fall=orders_total";
+
+#[derive(Debug, Args)]
+pub(crate) struct CheckArgs {
+    /// The service [default: only the registry]
+    service: Option<String>,
+
+    /// Read the metrics of this instance [default: any ready one with --metrics]
+    #[arg(long, value_name = "ID", requires = "service")]
+    instance: Option<String>,
+
+    /// Also look for this counter, as `rollout start` would. Can be given several times
+    #[arg(long = "counter", value_name = "RULE=SELECTOR", requires = "service")]
+    counters: Vec<String>,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    checks: Vec<Check>,
+    /// What was found in the metrics of one instance.
+    metrics: Option<InspectMetricsResponse>,
+    /// What a rollout of the service would do.
+    rollout: Option<String>,
+}
+
+/// The result of one check.
+#[derive(Debug, Serialize)]
+struct Check {
+    name: &'static str,
+    result: Outcome,
+    /// What was found.
+    message: String,
+    /// What to do. Empty if the check has passed.
+    advice: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Outcome {
+    Passed,
+    /// Trimtab works, but could do more.
+    Warning,
+    Failed,
+}
+
+impl Check {
+    fn passed(name: &'static str, message: impl Into<String>) -> Check {
+        Check {
+            result: Outcome::Passed,
+            ..Check::failed(name, message, "")
+        }
+    }
+
+    fn warning(name: &'static str, message: impl Into<String>, advice: impl Into<String>) -> Check {
+        Check {
+            result: Outcome::Warning,
+            ..Check::failed(name, message, advice)
+        }
+    }
+
+    fn failed(name: &'static str, message: impl Into<String>, advice: impl Into<String>) -> Check {
+        Check {
+            name,
+            result: Outcome::Failed,
+            message: message.into(),
+            advice: advice.into(),
+        }
+    }
+
+    fn sentence(&self) -> String {
+        match self.advice.as_str() {
+            "" => self.message.clone(),
+            advice => format!("{}. {advice}", self.message),
+        }
+    }
+
+    fn text(&self) -> String {
+        let (sign, style) = match self.result {
+            Outcome::Passed => ("√", GOOD),
+            Outcome::Warning => ("!", NOTICE),
+            Outcome::Failed => ("×", BAD),
+        };
+        wrapped(&format!("{sign} {}:", self.name), style, &self.sentence())
+    }
+}
+
+pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliError> {
+    let admin = &context.admin;
+    let mut report = Report {
+        checks: registry::checks(&admin.cluster_status().await?, context.uses_tls),
+        ..Report::default()
+    };
+    if let Some(name) = &args.service {
+        let status = admin.describe(name).await?;
+        let request = InspectMetricsRequest {
+            service: name.clone(),
+            instance_id: args.instance.clone().unwrap_or_default(),
+            counters: args.counters.clone(),
+        };
+        let metrics = service::inspect(admin, &status, &request).await?;
+        report.checks.extend(service::checks(&status, &metrics));
+        report
+            .checks
+            .extend(service::alarms(std::slice::from_ref(&status)));
+        report.metrics = metrics.found();
+        report.rollout = Some(forecast::of(&status, report.metrics.as_ref()));
+    } else {
+        report
+            .checks
+            .extend(service::alarms(&admin.describe_all().await?.services));
+    }
+    context.output.result(&report, |report| {
+        let mut text = String::from_iter(report.checks.iter().map(Check::text));
+        text.extend(
+            report
+                .rollout
+                .iter()
+                .map(|forecast| format!("\n{}", wrapped("rollout:", GOOD, forecast))),
+        );
+        text
+    })?;
+    match report
+        .checks
+        .iter()
+        .filter(|check| check.result == Outcome::Failed)
+        .count()
+    {
+        0 => Ok(()),
+        failed => Err(CliError::new(
+            ExitCode::Alarm,
+            format!("failed checks: {failed}"),
+        )),
+    }
+}
+
+/// The failed checks of a service whose rollout has started, as sentences. The rollout runs in any
+/// case, so a check that cannot be made is left out.
+pub(crate) async fn warnings(context: &Context, service: &str) -> Vec<String> {
+    let Ok(status) = context.admin.describe(service).await else {
+        return Vec::new();
+    };
+    let request = InspectMetricsRequest {
+        service: service.to_owned(),
+        ..InspectMetricsRequest::default()
+    };
+    let Ok(metrics) = service::inspect(&context.admin, &status, &request).await else {
+        return Vec::new();
+    };
+    let checks = service::checks(&status, &metrics).into_iter();
+    checks
+        .filter(|check| check.result == Outcome::Failed)
+        .map(|check| check.sentence())
+        .collect()
+}

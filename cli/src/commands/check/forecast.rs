@@ -1,0 +1,76 @@
+//! Says what a rollout of a service would judge, and how long it would take (pure).
+
+use trimtab_proto::v1::{DescribeResponse, InspectMetricsResponse};
+
+use crate::output::format::format_rate;
+
+/// The steps of the default plan: the share of the canary, and the minutes.
+const STEPS: [(f64, f64); 5] = [
+    (0.01, 1.0),
+    (0.05, 1.0),
+    (0.25, 1.0),
+    (0.5, 10.0),
+    (0.9, 2.0),
+];
+
+/// A step needs so many calls to the canary, or so many minutes.
+const STEP_CALLS: f64 = 20.0;
+const STEP_MINUTES_MAX: f64 = 5.0;
+
+/// With fewer calls a second, the default bake can end without proof that failures are rare.
+const PROOF_RATE: f64 = 2.0;
+
+/// The calls a second, as far as they are known.
+pub(super) fn rate(status: &DescribeResponse) -> f64 {
+    let seconds = status.window().unwrap_or_default().as_secs_f64();
+    status.totals.unwrap_or_default().calls as f64 / seconds.max(1.0)
+}
+
+pub(super) fn of(status: &DescribeResponse, metrics: Option<&InspectMetricsResponse>) -> String {
+    let (totals, rate) = (status.totals.unwrap_or_default(), rate(status));
+    let mut signals = Vec::new();
+    if totals.calls > 0 && !totals.is_scraped {
+        signals.extend(["failures", "successes", "open-calls", "calls", "service"]);
+        // The callers that time their calls are those that also look at responses.
+        signals.extend(
+            totals
+                .latency_mean
+                .iter()
+                .flat_map(|_| ["latency", "responses", "size"]),
+        );
+    }
+    let found = metrics
+        .into_iter()
+        .flat_map(|found| &found.metrics)
+        .filter(|metric| !metric.found.is_empty());
+    for signal in found.flat_map(|metric| &metric.signals) {
+        if !signals.contains(&signal.as_str()) {
+            signals.push(signal);
+        }
+    }
+    if !signals.contains(&"failures") {
+        return "It would see no calls now, so it would be held at its first step".to_owned();
+    }
+    let judged = format!("It would judge {} and restarts", signals.join(", "));
+    if rate == 0.0 {
+        return format!(
+            "{judged}. The default plan takes at least 15 minutes. The rate of calls is known only when it runs"
+        );
+    }
+    let minutes = STEPS.map(|(share, minutes)| {
+        (STEP_CALLS / (60.0 * rate * share))
+            .min(STEP_MINUTES_MAX)
+            .max(minutes)
+    });
+    let time = format!(
+        "At {}, the default plan takes about {:.0} minutes",
+        format_rate(rate),
+        minutes.iter().sum::<f64>()
+    );
+    if rate < PROOF_RATE {
+        return format!(
+            "{judged}. {time}, but so few calls may not prove the release good. It is then held. A longer --bake helps"
+        );
+    }
+    format!("{judged}. {time}")
+}

@@ -1,0 +1,128 @@
+//! The checks of the registry itself (pure).
+
+use std::collections::BTreeSet;
+
+use trimtab_proto::v1::{Alarm, AlarmKind, Severity, StatusResponse};
+
+use super::Check;
+
+pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
+    let mut checks = vec![replicas(status), tls(status, uses_tls), webhook(status)];
+    let versions = BTreeSet::from_iter(
+        status
+            .replicas
+            .iter()
+            .filter(|replica| replica.reachable)
+            .map(|replica| replica.version.as_str()),
+    );
+    if versions.len() > 1 {
+        let message = format!(
+            "the replicas run different versions: {}",
+            Vec::from_iter(versions).join(", ")
+        );
+        checks.push(Check::warning("versions", message, "Finish the upgrade"));
+    }
+    // An alarm of a subject replaces the check that would pass.
+    for alarm in &status.alarms {
+        let raised = of_alarm(subject(alarm), alarm);
+        checks.retain(|check| check.name != raised.name || check.result != super::Outcome::Passed);
+        checks.push(raised);
+    }
+    checks.sort_by_key(|check| check.name);
+    checks
+}
+
+/// An alarm has its own advice.
+pub(super) fn of_alarm(name: &'static str, alarm: &Alarm) -> Check {
+    let text = alarm.to_string();
+    let advice = text
+        .strip_prefix(&alarm.message)
+        .unwrap_or_default()
+        .trim_start_matches(['.', ':', ' ']);
+    match alarm.severity() {
+        Severity::Warning => Check::warning(name, &alarm.message, advice),
+        _ => Check::failed(name, &alarm.message, advice),
+    }
+}
+
+fn subject(alarm: &Alarm) -> &'static str {
+    match alarm.kind() {
+        AlarmKind::CertificateDue
+        | AlarmKind::CertificateExpiring
+        | AlarmKind::CertificateInvalid => "tls",
+        AlarmKind::WebhookFails => "webhook",
+        _ => "replicas",
+    }
+}
+
+fn replicas(status: &StatusResponse) -> Check {
+    let voters = status
+        .replicas
+        .iter()
+        .filter(|replica| !replica.is_learner)
+        .count();
+    let reachable = status
+        .replicas
+        .iter()
+        .filter(|replica| replica.reachable)
+        .count();
+    let found = format!("{reachable} of {} replicas answer", status.replicas.len());
+    if !status.has_quorum || reachable < status.replicas.len() {
+        Check::failed(
+            "replicas",
+            found,
+            "To see which are missing: trimtab cluster status",
+        )
+    } else if voters < 3 {
+        let message = format!("{found}, but the loss of one would stop all changes");
+        Check::warning(
+            "replicas",
+            message,
+            "Run three in production: see `trimtab cluster add --help`",
+        )
+    } else {
+        Check::passed(
+            "replicas",
+            format!("{found}, and replica {} leads", status.leader_id),
+        )
+    }
+}
+
+fn tls(status: &StatusResponse, uses_tls: bool) -> Check {
+    if status
+        .replicas
+        .iter()
+        .any(|replica| replica.accepts_plain_text)
+    {
+        let message = "other machines can connect without TLS, and may then change everything";
+        Check::warning("tls", message, "See `trimtab cert --help`")
+    } else if uses_tls {
+        Check::passed("tls", "the replicas require TLS")
+    } else {
+        Check::passed("tls", "it is off, and only this machine can connect")
+    }
+}
+
+fn webhook(status: &StatusResponse) -> Check {
+    let reachable = || status.replicas.iter().filter(|replica| replica.reachable);
+    let advice = "Start all replicas with --webhook-url-file";
+    match reachable().find(|replica| !replica.has_webhook) {
+        None => Check::passed(
+            "webhook",
+            "it is set, and no delivery has failed. To try it: trimtab cluster test-webhook",
+        ),
+        Some(replica) if reachable().any(|other| other.has_webhook) => Check::failed(
+            "webhook",
+            format!(
+                "replica {} has none, so it sends no events while it leads",
+                replica.id
+            ),
+            advice,
+        ),
+        Some(_) => Check::warning(
+            "webhook",
+            "none is set, so no person is told of a rollback or an outage",
+            advice,
+        ),
+    }
+}

@@ -1,0 +1,269 @@
+//! The checks of one service: its instances, callers, reports and metrics.
+
+use std::collections::BTreeMap;
+
+use trimtab_admin::AdminClient;
+use trimtab_client::Error;
+use trimtab_proto::v1::{DescribeResponse, InspectMetricsRequest, InspectMetricsResponse};
+use trimtab_proto::{eureka, metrics_endpoint, urgency};
+
+use super::{Check, registry};
+use crate::error::{CliError, ExitCode};
+use crate::output::format::format_rate;
+
+/// `trimtab status` shows the other alarms.
+const ALARMS_SHOWN: usize = 10;
+
+/// What is known about the metrics of the instances.
+#[derive(Debug)]
+pub(super) enum Metrics {
+    /// No instance names an endpoint for them.
+    None,
+    /// The role of this client may not make a replica read them.
+    NotPermitted,
+    Unreadable(String),
+    Found(InspectMetricsResponse),
+}
+
+impl Metrics {
+    pub(super) fn found(self) -> Option<InspectMetricsResponse> {
+        match self {
+            Metrics::Found(found) => Some(found),
+            _ => None,
+        }
+    }
+}
+
+/// Lets a replica read the metrics of one instance.
+pub(super) async fn inspect(
+    admin: &AdminClient,
+    status: &DescribeResponse,
+    request: &InspectMetricsRequest,
+) -> Result<Metrics, CliError> {
+    let mut instances = status.instances.iter().flat_map(|detail| &detail.instance);
+    if request.instance_id.is_empty()
+        && !instances.any(|instance| instance.metadata.contains_key(metrics_endpoint::KEY))
+    {
+        return Ok(Metrics::None);
+    }
+    let described = |error: Error| (error.to_string(), CliError::from(error));
+    match admin.inspect_metrics(request).await.map_err(described) {
+        Ok(found) => Ok(Metrics::Found(found)),
+        Err((_, error)) if error.exit() == ExitCode::PermissionDenied => Ok(Metrics::NotPermitted),
+        Err((reason, error)) if error.exit() == ExitCode::Refused => {
+            Ok(Metrics::Unreadable(reason))
+        }
+        Err((_, error)) => Err(error),
+    }
+}
+
+pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check> {
+    let mut checks = vec![instances(status), callers(status)];
+    let unsupported = status.unsupported.iter();
+    checks.extend(unsupported.map(|setting| {
+        let message = format!(
+            "callers with {} do not obey {}",
+            setting.kind, setting.setting
+        );
+        Check::warning("callers", message, &setting.reason)
+    }));
+    checks.extend((status.callers > 0).then(|| reports(status, metrics)));
+    checks.extend(of_metrics(metrics));
+    checks
+}
+
+pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {
+    let mut services = services.to_vec();
+    urgency::sort_by_urgency(&mut services);
+    let alarms = services.iter().flat_map(|service| &service.alarms);
+    let checks = Vec::from_iter(
+        alarms
+            .filter(|alarm| !alarm.service.is_empty())
+            .take(ALARMS_SHOWN)
+            .map(|alarm| {
+                let check = registry::of_alarm("alarms", alarm);
+                Check {
+                    message: format!("{}: {}", alarm.service, check.message),
+                    ..check
+                }
+            }),
+    );
+    if checks.is_empty() {
+        vec![Check::passed("alarms", "there are none")]
+    } else {
+        checks
+    }
+}
+
+fn instances(status: &DescribeResponse) -> Check {
+    let (service, totals) = (&status.service, status.totals.unwrap_or_default());
+    let weighted = || {
+        status
+            .groups
+            .iter()
+            .filter(|group| group.intended_basis_points > 0)
+    };
+    let found = format!(
+        "{} of {} instances of {service} are ready",
+        totals.ready, totals.instances
+    );
+    if let Some(group) = weighted().find(|group| group.ready == 0) {
+        let message = format!("{service} {} has weight, but no ready instance", group.name);
+        Check::failed(
+            "instances",
+            message,
+            format!("To see why: trimtab status {service}"),
+        )
+    } else if weighted().any(|group| group.ready < 3) {
+        let advice =
+            "Run three of each release. With fewer, a faulty machine looks like a bad release";
+        Check::warning("instances", found, advice)
+    } else {
+        Check::passed("instances", found)
+    }
+}
+
+fn callers(status: &DescribeResponse) -> Check {
+    let service = &status.service;
+    if status.callers == 0 {
+        let advice = "Weights move only the calls of connected callers. Connect them by the client crate, xDS, Envoy, Eureka or DNS";
+        return Check::failed(
+            "callers",
+            format!("no caller of {service} is connected"),
+            advice,
+        );
+    }
+    if let Some(caller) = status
+        .third_party_callers
+        .iter()
+        .find(|caller| !caller.refusal.is_empty())
+    {
+        let message = format!(
+            "{} ({}) rejects the routes of {service}: {}",
+            caller.name, caller.kind, caller.refusal
+        );
+        return Check::failed(
+            "callers",
+            message,
+            "Upgrade it, or undo the setting that it names",
+        );
+    }
+    let mut kinds = BTreeMap::<&str, u32>::new();
+    for caller in &status.third_party_callers {
+        *kinds.entry(&caller.kind).or_default() += 1;
+    }
+    kinds.insert(
+        "the client crate",
+        status
+            .callers
+            .saturating_sub(status.third_party_callers_total),
+    );
+    let kinds = kinds
+        .iter()
+        .filter(|(_, count)| **count > 0)
+        .map(|(kind, count)| format!("{count} with {kind}"));
+    let found = format!(
+        "{} of {} use the current route: {}",
+        status.callers_confirmed,
+        status.callers,
+        Vec::from_iter(kinds).join(", ")
+    );
+    if status.callers_confirmed < status.callers {
+        Check::warning(
+            "callers",
+            found,
+            format!("If that stays so, see which are behind: trimtab status {service}"),
+        )
+    } else {
+        Check::passed("callers", found)
+    }
+}
+
+fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
+    let (service, totals) = (&status.service, status.totals.unwrap_or_default());
+    let is_silent = |kind: &str| kind == "DNS" || kind == eureka::CALLER_KIND;
+    let silent = status
+        .third_party_callers
+        .iter()
+        .filter(|caller| is_silent(&caller.kind))
+        .count();
+    if totals.calls > 0 && !totals.is_scraped {
+        Check::passed(
+            "reports",
+            format!(
+                "callers report calls at {}",
+                format_rate(super::forecast::rate(status))
+            ),
+        )
+    } else if silent == 0 {
+        let message = format!("no call to {service} was reported in the last 10 seconds");
+        Check::warning(
+            "reports",
+            message,
+            "A rollout needs calls to judge a release",
+        )
+    } else if matches!(metrics, Metrics::None) {
+        let message = format!(
+            "DNS and Eureka callers report nothing, so a rollout of {service} would see no calls"
+        );
+        Check::failed("reports", message, "Start the instances with --metrics")
+    } else {
+        Check::passed(
+            "reports",
+            "DNS and Eureka callers report nothing, so a rollout reads the metrics instead",
+        )
+    }
+}
+
+fn of_metrics(metrics: &Metrics) -> Vec<Check> {
+    let found = match metrics {
+        Metrics::Found(found) => found,
+        Metrics::None => {
+            return vec![Check::warning(
+                "metrics",
+                "no instance has any, so CPU time and memory are not compared",
+                "Start the instances with --metrics",
+            )];
+        }
+        Metrics::NotPermitted => {
+            return vec![Check::warning(
+                "metrics",
+                "they were not read",
+                "That needs the certificate of an operator, or of a deployer of this service",
+            )];
+        }
+        Metrics::Unreadable(reason) => {
+            return vec![Check::failed(
+                "metrics",
+                reason,
+                "Correct --metrics of the instance, or let the replicas reach that port",
+            )];
+        }
+    };
+    let (has, lacks): (Vec<_>, Vec<_>) = found
+        .metrics
+        .iter()
+        .partition(|metric| !metric.found.is_empty());
+    let has = Vec::from_iter(
+        has.iter()
+            .map(|metric| format!("{} ({})", metric.name, metric.found)),
+    );
+    let read = format!(
+        "instance {} has at {}: {}",
+        found.instance_id,
+        found.endpoint,
+        has.join(", ")
+    );
+    let lacks = lacks.iter().map(|metric| {
+        Check::warning(
+            "metrics",
+            format!("{} not found", metric.name),
+            format!("To get it: {}", metric.advice),
+        )
+    });
+    (!has.is_empty())
+        .then(|| Check::passed("metrics", read))
+        .into_iter()
+        .chain(lacks)
+        .collect()
+}

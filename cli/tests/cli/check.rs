@@ -1,0 +1,41 @@
+//! Tests of `trimtab check`.
+
+use serde_json::Value;
+use trimtab_tests::eventually::wait_until;
+
+use crate::process::start_registry;
+
+#[test]
+fn check_names_what_is_missing_until_it_is_there() {
+    let registry = start_registry();
+    let server = registry.start_command(&["demo", "server", "catalog", "v1", "a"]);
+    server.line();
+    let alone = registry.run(&["check", "catalog"]);
+    assert_eq!(alone.code, Some(11), "{}", alone.stdout);
+    for text in ["× callers: no caller of catalog", "! webhook: none is set", "It would see no calls"] {
+        assert!(alone.stdout.contains(text), "{}", alone.stdout);
+    }
+    assert_eq!(registry.run(&["check"]).code, Some(0));
+
+    let _caller = registry.start_command(&["demo", "caller", "catalog"]);
+    let forecast = wait_until("reports", || {
+        let done = registry.run(&["check", "catalog", "--output=json"]);
+        let report: Value = serde_json::from_str(&done.stdout).ok()?;
+        let forecast = report["rollout"].as_str()?.to_owned();
+        (done.code == Some(0) && forecast.contains("about 15 minutes")).then_some(forecast)
+    });
+    assert!(forecast.contains("failures") && forecast.contains("responses"), "{forecast}");
+}
+
+#[test]
+fn rollout_start_warns_of_a_failed_check() {
+    let registry = start_registry();
+    let _servers = ["v1", "v2"].map(|group| {
+        let server = registry.start_command(&["demo", "server", "catalog", group, group]);
+        server.line();
+        server
+    });
+    let started = registry.run(&["rollout", "start", "catalog", "v2"]);
+    assert_eq!(started.code, Some(0));
+    assert!(started.stderr.contains("no caller of catalog is connected"), "{}", started.stderr);
+}

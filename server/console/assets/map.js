@@ -1,0 +1,118 @@
+// The map: which services call each other, with their health and their rollouts.
+
+/** @import { Child } from './dom.js' */
+/** @import { Page } from './frame.js' */
+/** @import { DescribeResponse, ServiceMap } from 'trimtab-api' */
+import { parameter, setParameters } from './address.js';
+import { healthBadge } from './alarms.js';
+import { ROOT, get, servicePath } from './api.js';
+import { h } from './dom.js';
+import { count, percent, plural, rate, ratio } from './format.js';
+import { NODE, arrow, place } from './map/layout.js';
+import { empty, loadingState, notice, searchField } from './parts.js';
+import { Polled } from './polled.js';
+import { isLive, rolloutState } from './rollout.js';
+import { Stream } from './stream.js';
+
+/** From this part of failed calls on, the registry looks for a cause along a dependency. */
+const FAILING = 0.05;
+
+/** @typedef {{from: string, to: string, calls: number, errors: number}} Edge */
+
+/** @returns {Page} */
+export function mapPage() {
+  const center = () => parameter('service').trim();
+  /** @type {Polled<ServiceMap>} */
+  const map = new Polled(2000, () => get(center() ? `/map?service=${encodeURIComponent(center())}` : '/map'));
+  const view = () => {
+    const answer = map.poll(center());
+    const isUnknown = ['not_found', 'invalid_argument'].includes(map.error?.code ?? '');
+    return [
+      h('div.page-head', {},
+        h('div', {}, h('h1', {}, 'Map'), answer && !isUnknown && h('p.muted', {}, scope(answer, center()))),
+        searchField('Neighbours of a service', parameter('service'), (service) => setParameters({ service }))),
+      isUnknown
+        ? h('div.card', {}, empty('No such service', h('p', {}, 'Type the whole name of a service.')))
+        : [loadingState('the map', map), answer && content(answer)],
+    ];
+  };
+  // The stream only tells the frame whether the replica is live.
+  return { title: 'Map', section: '/map', stream: new Stream({ limit: '1' }), view };
+}
+
+/** @type {(map: ServiceMap, center: string) => string} */
+function scope({ services, total, omitted }, center) {
+  const more = omitted ? `. ${count(omitted)} more do not fit` : '';
+  if (center) return `${center} and its neighbours, by the calls of the last 10 s${more}`;
+  if (services.length === total) return `All ${plural(total, 'service')}, by the calls of the last 10 s`;
+  return `Of ${plural(total, 'service')}, only those that need attention${more}`;
+}
+
+/** @param {ServiceMap} map */
+function content(map) {
+  if (map.services.length === 0) {
+    return h('div.card', {}, map.total
+      ? empty('No service needs attention', h('p', {}, 'Type the name of a service to see its neighbours.'))
+      : empty('No services yet'));
+  }
+  const edges = edgesOf(map);
+  return [
+    map.unreachable_replicas.length > 0 && notice('warn', 'A replica does not answer, so some calls may be missing.'),
+    h('section.card.map', { 'aria-label': 'Map', tabindex: 0 }, drawing(map, edges)),
+    h('p.muted', {}, 'An arrow needs callers that name their own service. DNS and Eureka callers report no calls.'),
+  ];
+}
+
+/**
+ * Sums up the releases of each calling service.
+ * @param {ServiceMap} map
+ */
+function edgesOf({ services, dependencies, omitted }) {
+  const shown = new Set(services.map(({ service }) => service));
+  /** @type {Map<string, Edge>} */
+  const edges = new Map();
+  for (const { caller_service: from, service: to, calls, errors } of dependencies) {
+    if (!from || from === to || !shown.has(to) || (omitted && !shown.has(from))) continue;
+    const sum = edges.get(`${from} ${to}`) ?? { calls: 0, errors: 0 };
+    edges.set(`${from} ${to}`, { from, to, calls: sum.calls + calls, errors: sum.errors + errors });
+  }
+  return [...edges.values()];
+}
+
+/** @type {(map: ServiceMap, edges: Edge[]) => Child} */
+function drawing({ services, window_ms }, edges) {
+  const byName = new Map(services.map((service) => [service.service, service]));
+  const linked = [...new Set(edges.flatMap(({ from, to }) => [from, to]))];
+  const alone = services.filter(({ service }) => !linked.includes(service));
+  const others = alone.length > 0 && h('div.map-alone', {}, alone.map((service) => node(service.service, service, {})));
+  if (linked.length === 0) return others;
+  const graph = place(linked, edges);
+  const { width, height } = graph.graph();
+  const at = (/** @type {{x: number, y: number}} */ { x, y }) => ({ left: `${x}px`, top: `${y}px` });
+  const fails = (/** @type {Edge} */ { calls, errors }) => errors >= calls * FAILING;
+  return [
+    h('div.map-area', { style: { width: `${width}px`, height: `${height}px` } },
+      h('svg', { width, height, 'aria-hidden': 'true' }, edges.map((edge) =>
+        h('path', { key: `${edge.from} ${edge.to}`, class: fails(edge) && 'fails', d: arrow(graph.edge(edge.from, edge.to).points) }))),
+      edges.map((edge) => h('span.map-label', {
+        key: `${edge.from} ${edge.to}`,
+        class: fails(edge) && 'over',
+        title: `${edge.from} calls ${edge.to}: ${rate(edge.calls, window_ms)}, ${percent(ratio(edge.errors, edge.calls))} fail`,
+        style: at(graph.edge(edge.from, edge.to)),
+      }, fails(edge) ? `${Math.round((100 * edge.errors) / edge.calls)}% fail` : rate(edge.calls, window_ms))),
+      linked.map((name) => node(name, byName.get(name), at(graph.node(name))))),
+    others,
+  ];
+}
+
+/** @type {(name: string, service: DescribeResponse | undefined, position: object) => Child} */
+function node(name, service, position) {
+  const style = { ...position, width: `${NODE.width}px`, height: `${NODE.height}px` };
+  if (!service) return h('div.map-node', { key: name, style }, h('strong', {}, name), h('p.muted', {}, 'Only a caller'));
+  const { rollout, totals, window_ms } = service;
+  const badge = healthBadge(service);
+  return h('a.map-node', { key: name, href: ROOT + servicePath(name), class: badge.attributes.class.replace('badge', ''), style },
+    h('strong', { title: name }, name),
+    h('p', {}, badge, h('span.muted', {}, rate(totals?.calls ?? 0, window_ms))),
+    rollout && isLive(rollout) && h('p.muted', {}, rolloutState(rollout)));
+}

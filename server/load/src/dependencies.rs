@@ -1,0 +1,242 @@
+//! Counts the calls from each release to each other service, on one replica.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use trimtab_proto::internal::v1::{DependencyCalls, DependencyTotals};
+use trimtab_registry::name::{PartOf, ServiceName};
+
+use crate::load::{LOAD_WINDOW, Load};
+use crate::rate::Rate;
+
+/// Callers choose the names of their services, so the table needs a bound. An entry takes less than
+/// a kilobyte.
+pub const DEPENDENCIES_MAX: usize = 30_000;
+
+/// A dependency without a report is forgotten after this time.
+const KEPT_FOR: Duration = Duration::from_secs(600);
+
+/// The reports of this time share one entry of the window.
+const SLOT: Duration = Duration::from_millis(900);
+
+/// Totals wrap around, so a larger number in one report could cancel the calls of others.
+const COUNT_MAX: u64 = u32::MAX as u64;
+
+/// A dependency fails if at least this part of its calls does, and so many of them.
+const FAILED_PART_MIN: f64 = 0.05;
+const FAILED_MIN: u64 = 3;
+
+/// The release whose calls a report has.
+#[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
+pub struct Source {
+    /// `None`: the caller names no service.
+    pub release: Option<PartOf>,
+    /// Whether the caller has proven that. Only then do its calls count in a rollout.
+    pub is_verified: bool,
+}
+
+/// Some calls to a dependency.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Calls {
+    /// Requests. A retried request counts once, by its last attempt.
+    pub calls: u64,
+    /// The failed ones.
+    pub errors: u64,
+    timed_calls: u64,
+    latency_micros: u64,
+}
+
+/// The table of one replica.
+#[derive(Debug, Default)]
+pub struct Dependencies {
+    entries: HashMap<(Source, ServiceName), Entry>,
+    swept_at: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    total: Calls,
+    /// The recent reports with the time of their arrival, the oldest first.
+    window: VecDeque<(Duration, Calls)>,
+    failing_since: Option<Duration>,
+}
+
+impl Calls {
+    /// The requests of a report.
+    pub fn of(load: &Load) -> Calls {
+        let requests = Rate::of_requests(load);
+        let calls = requests.calls.min(COUNT_MAX);
+        Calls {
+            calls,
+            errors: requests.faults.min(calls),
+            timed_calls: load.latencies.calls().min(calls),
+            latency_micros: load.latency_total.as_micros().min(1 << 46) as u64,
+        }
+    }
+
+    /// Calls that have all succeeded, and took `latency` together.
+    pub fn of_successes(calls: u64, latency: Duration) -> Calls {
+        let calls = calls.min(COUNT_MAX);
+        let latency_micros = latency.as_micros().min(1 << 46) as u64;
+        Calls {
+            calls,
+            errors: 0,
+            timed_calls: calls,
+            latency_micros,
+        }
+    }
+
+    /// The sum of both.
+    #[must_use]
+    pub fn merge(self, other: Calls) -> Calls {
+        self.combine(other, u64::saturating_add)
+    }
+
+    /// The calls since `earlier`, which are totals of the same entry. `None` if the entry has begun
+    /// again at 0.
+    pub(crate) fn since(self, earlier: Calls) -> Option<Calls> {
+        let growth = self.combine(earlier, u64::wrapping_sub);
+        (growth.calls.max(growth.errors) < u64::MAX / 2).then_some(growth)
+    }
+
+    /// The mean latency of the successful calls. `None` if their callers report none.
+    pub fn mean_latency(self) -> Option<Duration> {
+        self.latency_micros
+            .checked_div(self.timed_calls)
+            .map(Duration::from_micros)
+    }
+
+    pub(crate) fn rate(self) -> Rate {
+        Rate {
+            calls: self.calls,
+            faults: self.errors,
+        }
+    }
+
+    pub(crate) fn is_failing(self) -> bool {
+        self.errors >= FAILED_MIN && self.rate().part() >= FAILED_PART_MIN
+    }
+
+    fn combine(self, other: Calls, with: fn(u64, u64) -> u64) -> Calls {
+        Calls {
+            calls: with(self.calls, other.calls),
+            errors: with(self.errors, other.errors),
+            timed_calls: with(self.timed_calls, other.timed_calls),
+            latency_micros: with(self.latency_micros, other.latency_micros),
+        }
+    }
+
+    pub(crate) fn from_message(message: Option<DependencyCalls>) -> Calls {
+        let DependencyCalls {
+            calls,
+            errors,
+            timed_calls,
+            latency_micros,
+        } = message.unwrap_or_default();
+        Calls {
+            calls,
+            errors,
+            timed_calls,
+            latency_micros,
+        }
+    }
+
+    fn to_message(self) -> DependencyCalls {
+        let Calls {
+            calls,
+            errors,
+            timed_calls,
+            latency_micros,
+        } = self;
+        DependencyCalls {
+            calls,
+            errors,
+            timed_calls,
+            latency_micros,
+        }
+    }
+}
+
+impl Dependencies {
+    /// Adds calls that were reported now. `now` is from a monotonic clock. While the table has
+    /// [`DEPENDENCIES_MAX`] entries, new dependencies are not counted.
+    pub fn add(&mut self, now: Duration, source: &Source, service: &ServiceName, calls: Calls) {
+        if now >= self.swept_at + LOAD_WINDOW {
+            self.swept_at = now;
+            self.entries.retain(|_, entry| {
+                entry
+                    .window
+                    .back()
+                    .is_some_and(|(at, _)| *at + KEPT_FOR > now)
+            });
+        }
+        let key = (source.clone(), service.clone());
+        if calls.calls > 0
+            && (self.entries.len() < DEPENDENCIES_MAX || self.entries.contains_key(&key))
+        {
+            self.entries.entry(key).or_default().add(now, calls);
+        }
+    }
+
+    /// The dependencies with a recent failure, all those of the services in `callers`, and with
+    /// `all` each one with a recent call.
+    pub fn messages(
+        &self,
+        now: Duration,
+        callers: &[ServiceName],
+        all: bool,
+    ) -> Vec<DependencyTotals> {
+        let callers = std::collections::HashSet::<&ServiceName>::from_iter(callers);
+        let messages = self
+            .entries
+            .iter()
+            .filter_map(|((source, service), entry)| {
+                let (release, recent) = (source.release.as_ref(), entry.recent(now));
+                let is_wanted = recent.errors > 0
+                    || all && recent.calls > 0
+                    || release.is_some_and(|own| callers.contains(&own.service));
+                let failing_since = entry.failing_since.filter(|_| recent.is_failing());
+                is_wanted.then(|| DependencyTotals {
+                    caller_service: release
+                        .map(|own| own.service.to_string())
+                        .unwrap_or_default(),
+                    caller_group: release
+                        .and_then(|own| Some(own.group.as_ref()?.to_string()))
+                        .unwrap_or_default(),
+                    service: service.to_string(),
+                    is_verified: source.is_verified,
+                    total: Some(entry.total.to_message()),
+                    recent: Some(recent.to_message()),
+                    failing_millis: failing_since.map_or(0, |since| {
+                        now.saturating_sub(since).as_millis().max(1) as u64
+                    }),
+                })
+            });
+        messages.collect()
+    }
+}
+
+impl Entry {
+    fn add(&mut self, now: Duration, calls: Calls) {
+        self.total = self.total.combine(calls, u64::wrapping_add);
+        self.window.retain(|(at, _)| *at + LOAD_WINDOW > now);
+        if self.window.is_empty() {
+            self.failing_since = None;
+        }
+        match self.window.back_mut() {
+            Some((at, last)) if *at + SLOT > now => *last = last.merge(calls),
+            _ => self.window.push_back((now, calls)),
+        }
+        self.failing_since = self.recent(now).is_failing().then(|| {
+            let first = self.window.iter().find(|(_, calls)| calls.errors > 0);
+            self.failing_since
+                .or(first.map(|(at, _)| *at))
+                .unwrap_or(now)
+        });
+    }
+
+    fn recent(&self, now: Duration) -> Calls {
+        let recent = self.window.iter().filter(|(at, _)| *at + LOAD_WINDOW > now);
+        recent.fold(Calls::default(), |sum, (_, calls)| sum.merge(*calls))
+    }
+}
