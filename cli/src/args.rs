@@ -126,7 +126,10 @@ impl GlobalArgs {
     }
 
     /// Adds the endpoints and the certificate of these flags to a client.
-    pub(crate) fn build_client(&self, mut client: trimtab_client::ClientBuilder) -> Result<Client, CliError> {
+    pub(crate) fn build_client(
+        &self,
+        mut client: trimtab_client::ClientBuilder,
+    ) -> Result<Client, CliError> {
         if let Some(directory) = self.tls_dir() {
             client = client.tls_dir(directory);
         }

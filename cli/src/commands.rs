@@ -11,6 +11,7 @@ pub(crate) mod demo;
 pub(crate) mod forget;
 pub(crate) mod history;
 pub(crate) mod instance;
+pub(crate) mod link;
 pub(crate) mod man;
 pub(crate) mod policy;
 pub(crate) mod register;

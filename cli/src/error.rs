@@ -46,10 +46,10 @@ Exit codes, and the codes of errors in JSON:
   5  refused: a check refused the change; nothing changed
   6  unavailable: no replica accepted the request; nothing changed
   7  wait_timeout: the change is made, but not every caller confirmed it in time
-  8  demo_failed: a check of the demo failed
+  8  demo_failed: the story of the demo did not go as told
   9  unauthenticated: no replica accepted the certificate, or the other way round; nothing changed
   10 permission_denied: the identity may not do this; nothing changed
-  11 alarm: status --check found alarms
+  11 alarm: status --check found alarms, or check found a fault
   12 not_ready: not ready yet; nothing changed
   13 conflict: another request changed the route or the instance first; nothing changed
   14 replaced: the change was made, then another one replaced it

@@ -2,35 +2,43 @@
 
 use clap::Command;
 
-const GROUPS: &[(&str, &str)] = &[
-    ("Ship a release", "rollout rollback teardown"),
-    ("Move calls by hand", "canary switch shift rules policy"),
+/// The commands of each day. They are shown with their descriptions.
+const MAIN: &str = "demo run xds check status console rollout rollback teardown";
+
+const OTHERS: &[(&str, &str)] = &[
     (
-        "Inspect",
-        "status check console services history resolve watch",
+        "Move calls by hand:",
+        "canary, switch, shift, rules, policy, instance",
     ),
-    ("Connect programs", "run register wait instance source xds"),
+    ("Inspect:", "services, history, resolve, watch"),
+    ("Add instances:", "register, wait, source, link"),
     (
-        "Run the registry",
-        "serve cluster cert auth snapshot reroute forget",
+        "Run the registry:",
+        "serve, cluster, cert, auth, snapshot, reroute, forget",
     ),
-    ("Other", "demo completions man"),
+    ("For scripts:", "exit-codes, completions"),
 ];
 
+/// The options are left out, so that the text fits a screen. Each command lists them.
 pub(crate) fn with_groups(command: Command) -> Command {
     let styles = command.get_styles();
     let (heading, literal) = (styles.get_header(), styles.get_literal());
-    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (title, names) in GROUPS {
-        template += &format!("\n{heading}{title}:{heading:#}\n");
-        for verb in names
-            .split(' ')
-            .filter_map(|name| command.find_subcommand(name))
-        {
-            let (name, about) = (verb.get_name(), verb.get_about().unwrap_or_default());
-            template += &format!("  {literal}{name:<13}{literal:#}{about}\n");
-        }
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
+    for verb in MAIN
+        .split(' ')
+        .filter_map(|name| command.find_subcommand(name))
+    {
+        let (name, about) = (verb.get_name(), verb.get_about().unwrap_or_default());
+        template += &format!("  {literal}{name:<10}{literal:#}{about}\n");
     }
-    template += &format!("\n{heading}Options:{heading:#}\n{{options}}{{after-help}}");
+    template += "\n";
+    for (title, names) in OTHERS {
+        template += &format!(
+            "{heading}{title}{heading:#}{:1$}{names}\n",
+            "",
+            21 - title.len()
+        );
+    }
+    template += "\nAdd --help to a command to see its options and examples.";
     command.help_template(template)
 }

@@ -30,9 +30,9 @@ use crate::args::GlobalArgs;
 use crate::commands::run as run_command;
 use crate::commands::wait as wait_command;
 use crate::commands::{
-    auth, canary, cert, check, cluster, completions, console, demo, forget, history, instance, man,
-    policy, register, reroute, resolve, rollback, rollout, rules, serve, services, shift, snapshot,
-    source, status, switch, teardown, watch, xds,
+    auth, canary, cert, check, cluster, completions, console, demo, forget, history, instance,
+    link, man, policy, register, reroute, resolve, rollback, rollout, rules, serve, services,
+    shift, snapshot, source, status, switch, teardown, watch, xds,
 };
 use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
@@ -42,10 +42,9 @@ use crate::output::{Output, queue};
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// Service discovery that ships releases: move calls between the groups of a
-/// service, watch the result, and roll back.
+/// A service registry that moves calls to a new release, and back if it is worse
 #[derive(Debug, Parser)]
-#[command(name = "trimtab", version, after_help = EXIT_CODES_HELP, max_term_width = 100)]
+#[command(name = "trimtab", version, max_term_width = 100)]
 struct Cli {
     #[command(flatten)]
     global: GlobalArgs,
@@ -59,10 +58,10 @@ enum Command {
     /// Run a replica of the registry
     #[command(after_help = serve::EXAMPLES)]
     Serve(Box<serve::ServeCommand>),
-    /// Show alarms, and the intended and real share of calls of each group
+    /// Show alarms, and the calls that each release gets
     #[command(after_help = status::EXAMPLES)]
     Status(status::StatusArgs),
-    /// Verify the setup of the registry or of a service, and say how to repair it
+    /// Verify a setup, and say how to repair what is wrong
     #[command(after_help = check::EXAMPLES)]
     Check(check::CheckArgs),
     /// Open the web console in a browser
@@ -80,14 +79,14 @@ enum Command {
     /// Register an instance until Ctrl-C, to try things
     #[command(after_help = register::EXAMPLES)]
     Register(register::RegisterArgs),
-    /// Run a program as an instance: register it when it is ready, drain it before it stops
+    /// Run a program as an instance, which is registered while it is ready
     #[cfg(unix)]
     #[command(after_help = run_command::EXAMPLES)]
     Run(run_command::RunArgs),
     /// Wait until a group has enough ready instances
     #[command(after_help = wait_command::EXAMPLES)]
     Wait(wait_command::WaitArgs),
-    /// Ship a release in steps, and roll it back automatically if its calls fail
+    /// Ship a release in steps, and roll it back if it is worse
     #[command(after_help = rollout::EXAMPLES)]
     Rollout(rollout::RolloutArgs),
     /// Give one group a share of the calls to try it
@@ -126,6 +125,9 @@ enum Command {
     /// List the Kubernetes clusters that send instances, and allow their namespaces
     #[command(after_help = source::EXAMPLES)]
     Source(source::SourceArgs),
+    /// Import services from another region, as a last resort for their calls
+    #[command(after_help = link::EXAMPLES)]
+    Link(link::LinkArgs),
     /// Show and change the replicas of the registry
     #[command(after_help = cluster::EXAMPLES)]
     Cluster(cluster::ClusterArgs),
@@ -141,14 +143,17 @@ enum Command {
     /// Save the state of the registry, inspect it, and restore it
     #[command(after_help = snapshot::EXAMPLES)]
     Snapshot(snapshot::SnapshotArgs),
-    /// Ship a good release and refuse a bad one, on this machine
+    /// Watch a small shop ship good and bad releases, on this machine
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::DemoArgs),
+    /// List the exit codes, and the codes of errors in JSON
+    #[command(after_help = format!("{EXIT_CODES_HELP}\n\nExamples:\n  trimtab exit-codes"))]
+    ExitCodes,
     /// Print a completion script for a shell
     #[command(after_help = completions::EXAMPLES)]
     Completions(completions::CompletionsArgs),
     /// Write the man pages to a directory
-    #[command(after_help = man::EXAMPLES)]
+    #[command(hide = true, after_help = man::EXAMPLES)]
     Man(man::ManArgs),
 }
 
@@ -162,7 +167,9 @@ impl Command {
             | Self::Demo(_)
             | Self::Completions(_)
             | Self::Man(_)
+            | Self::ExitCodes
             | Self::Register(_)
+            | Self::Link(_)
             | Self::Xds(_) => false,
             #[cfg(unix)]
             Self::Run(_) => false,
@@ -218,6 +225,8 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
     match &cli.command {
         Command::Serve(command) => serve::run(command, &cli.global, output).await,
         Command::Check(args) => check::run(args, &context()?).await,
+        Command::Link(args) => link::run(args, &cli.global).await,
+        Command::ExitCodes => output.text(&format!("{EXIT_CODES_HELP}\n")),
         Command::Status(args) => status::run(args, &context()?).await,
         Command::Console(args) => console::run(args, &cli.global, output).await,
         Command::Services => services::run(&context()?).await,

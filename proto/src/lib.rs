@@ -18,6 +18,7 @@ pub mod error_details;
 pub mod eureka;
 pub mod json;
 pub mod latency;
+pub mod link;
 pub mod metrics_endpoint;
 pub mod pod_metadata;
 pub mod timestamp;

@@ -14,6 +14,7 @@ use crate::callers::Callers;
 use crate::cluster::Cluster;
 use crate::tasks::Supervisor;
 
+mod broken_links;
 mod drain_expiry;
 pub mod eureka_bridge;
 pub mod lease;
@@ -45,7 +46,7 @@ impl Instances {
     }
 
     pub(crate) fn start(
-        &self,
+        self: &Arc<Self>,
         tasks: &Supervisor,
         cluster: &Arc<Cluster>,
         callers: &Callers,
@@ -67,5 +68,10 @@ impl Instances {
             retirement::end_drains(keepalives, acks)
         });
         tasks.restarting("drain-expiry", cluster, drain_expiry::run);
+        let state = (Arc::clone(self), Arc::clone(cluster));
+        tasks.restarting("broken-links", &state, |(instances, cluster)| async move {
+            let run = |term| broken_links::run(Arc::clone(&instances), Arc::clone(&cluster), term);
+            cluster.raft.while_leading(run).await;
+        });
     }
 }

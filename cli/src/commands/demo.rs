@@ -1,23 +1,18 @@
-//! `trimtab demo`: ships a good release and refuses a bad one under load, on this machine.
+//! `trimtab demo`: runs a small shop on this machine, and ships good and bad releases of it.
 //!
-//! [`release`] is the demo. It consists of the steps in [`scenario`]. Replicas,
-//! servers and callers are processes that [`processes`] starts: this program, as `serve`,
-//! `demo server` and `demo caller`. [`report`] evaluates the calls that the callers print.
+//! [`story`] is the demo. Replicas, servers and callers are processes that [`processes`] starts:
+//! this program, as `serve`, `demo server` and `demo caller`.
 
-mod binomial_test;
 mod caller;
 mod calls;
 mod catalog;
 mod faults;
 mod playground;
 mod processes;
-mod release;
-mod report;
-mod rollout;
-mod scenario;
 mod screen;
 mod server;
 mod stdin;
+mod story;
 
 use std::time::Duration;
 
@@ -25,61 +20,52 @@ use clap::{Args, Subcommand};
 
 use self::calls::ClientCalls;
 use self::processes::Processes;
-use self::scenario::Scenario;
 use self::screen::Screen;
+use self::story::{Report, Story};
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ExitCode};
 use crate::output::Output;
 use crate::signals::asked_to_stop;
 
 pub(crate) const EXAMPLES: &str = "\
-Starts three replicas, some releases of a small service, and callers, all on loopback. One rollout
-ships a good release, and another takes a broken one back. Then the leader is killed. It first
-prints the address of the console, where you can watch this. It takes less than two minutes and ends
-with a table. The exit code is 0 only if every check passed. Ctrl-C ends it at any time. Afterwards
-no process and no file remains.
+Starts a registry and a shop of three services on this machine, and tells one story in about two
+minutes. A good release ships. A release whose responses lack a field goes back. A fault in the
+deepest service is traced to its release. A replica of the registry dies, and no call fails.
+
+It first prints the address of the console, where you can watch all this. Ctrl-C ends it at any
+time, and no process or file remains. The exit code is 0 only if the story went as told.
 
 Examples:
   trimtab demo
-  trimtab demo --fast
-  trimtab demo --calls-per-second 1000
-  trimtab demo --tls                          with certificates for all processes
-  trimtab demo --stay                         a registry, instances and callers for your tests
-  trimtab demo --output json | jq .checks";
+  trimtab demo --tls       with certificates for all processes
+  trimtab demo --stay      keep the shop running, to try commands on it";
 
-/// The service that is called.
-const SERVICE: &str = "catalog";
-/// The release that runs at first.
-const OLD: &str = "v1";
-/// The release that replaces it.
-const NEW: &str = "v2";
-/// The release that is slow and fails a fifth of its calls.
-const BROKEN: &str = "v3";
+/// The services of the shop. Each calls the next one.
+const FRONTEND: &str = "frontend";
+const CART: &str = "cart";
+const CATALOG: &str = "catalog";
 
-/// The number of instances of each release.
-const INSTANCES: usize = 4;
-
-/// The time for which each route is measured.
-const PHASE: Duration = Duration::from_secs(5);
-const PHASE_FAST: Duration = Duration::from_secs(1);
+/// The time between two events of the story.
+const PAUSE: Duration = Duration::from_secs(5);
+const PAUSE_FAST: Duration = Duration::from_secs(1);
 
 /// The number of calls a second.
-const RATE: u32 = 600;
+const RATE: u32 = 300;
 /// Low, because the machine is also used for other work.
 const RATE_STAY: u32 = 200;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct DemoArgs {
-    /// Take a third of the time, with rollouts of one step: for tests
-    #[arg(long)]
+    /// Make no pauses for a reader
+    #[arg(long, hide = true)]
     fast: bool,
 
     /// Start everything and keep it running until Ctrl-C, to try commands
     #[arg(long, conflicts_with = "fast")]
     stay: bool,
 
-    /// Calls per second of all callers [default: 600, with --stay 200]
+    /// Calls per second of all callers [default: 300, with --stay 200]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(4..=100_000))]
     calls_per_second: Option<u32>,
 
@@ -126,13 +112,13 @@ pub(crate) async fn run(
     let Some(report) = report else {
         return Ok(());
     };
-    output.result(&report, |report| report.table())?;
-    if report.passed() {
+    output.result(&report, Report::text)?;
+    if report.passed {
         Ok(())
     } else {
         Err(CliError::new(
             ExitCode::DemoFailed,
-            "a check failed; the table says which",
+            "the story did not go as told",
         ))
     }
 }
@@ -142,7 +128,7 @@ impl DemoArgs {
         &self,
         processes: &mut Processes,
         output: Output,
-    ) -> Result<Option<report::Report>, CliError> {
+    ) -> Result<Option<Report>, CliError> {
         let rate = |default| self.calls_per_second.unwrap_or(default);
         if self.stay {
             playground::stay(rate(RATE_STAY), processes, output).await?;
@@ -150,8 +136,13 @@ impl DemoArgs {
         }
         let calls = ClientCalls::default();
         let screen = Screen::open(calls.clone());
-        let phase = if self.fast { PHASE_FAST } else { PHASE };
-        let scenario = Scenario::new(processes, &screen, calls, phase, rate(RATE));
-        release::run(scenario).await.map(Some)
+        let pause = if self.fast { PAUSE_FAST } else { PAUSE };
+        let story = Story {
+            processes,
+            screen: &screen,
+            calls,
+            pause,
+        };
+        story.tell(rate(RATE)).await.map(Some)
     }
 }

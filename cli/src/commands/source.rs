@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use trimtab_admin::change::ChangeOptions;
+use trimtab_proto::link;
 use trimtab_proto::v1::{AllowedNamespace, ListSourcesResponse, SourceChange, SourceStatus};
 
 use crate::args::{RecordArgs, RequestIdArgs};
@@ -47,7 +48,7 @@ struct NamespaceArgs {
     /// The service. It need not exist yet
     service: String,
 
-    /// For example kubernetes/shop
+    /// For example kubernetes/shop, or the name of a link, such as link.west
     #[arg(value_name = "SOURCE/NAMESPACE", value_parser = parse_namespace)]
     namespace: (String, String),
 
@@ -89,7 +90,10 @@ struct SourceChangeArgs {
 }
 
 fn parse_namespace(text: &str) -> Result<(String, String), &'static str> {
-    let parts = text.split_once('/');
+    let of_link = text
+        .starts_with(link::PREFIX)
+        .then_some((text, link::NAMESPACE));
+    let parts = text.split_once('/').or(of_link);
     let parts = parts.map(|(source, namespace)| (source.to_owned(), namespace.to_owned()));
     parts.ok_or("write SOURCE/NAMESPACE. `trimtab source list` shows the sources")
 }

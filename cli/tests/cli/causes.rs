@@ -14,15 +14,24 @@ use crate::process::TRIMTAB;
 /// Returns the URL of a webhook, and the events that it gets.
 fn receiver() -> (String, mpsc::Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (url, (sender, events)) = (format!("http://{}/", listener.local_addr().unwrap()), mpsc::channel());
+    let (url, (sender, events)) = (
+        format!("http://{}/", listener.local_addr().unwrap()),
+        mpsc::channel(),
+    );
     thread::spawn(move || {
         for connection in listener.incoming().flatten().take(100) {
             let mut request = BufReader::new(&connection);
-            let head = request.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-            let lengths = head.filter_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            let head = request
+                .by_ref()
+                .lines()
+                .map_while(Result::ok)
+                .take_while(|line| !line.is_empty());
+            let lengths = head
+                .filter_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
             let mut body = vec![0; lengths.sum::<usize>()];
             request.read_exact(&mut body).unwrap();
-            let _closed = (&connection).write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
+            let _closed =
+                (&connection).write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
             let _ended = sender.send(serde_json::from_slice(&body).unwrap());
         }
     });
@@ -58,11 +67,20 @@ fn first_alarm_names_the_release_at_the_end_of_a_chain() {
         let has_cause = |service: &Value| service["alarms"][0]["likely_cause"] == "stock";
         names == ["stock", "a-front", "cart"]
             && services[1..].iter().all(has_cause)
-            && services.iter().all(|service| service["alarms"][0]["action"] == rollback)
+            && services
+                .iter()
+                .all(|service| service["alarms"][0]["action"] == rollback)
     });
-    let shown = registry.run(&["status", "a-front"]).stdout.replace('\n', " ");
+    let shown = registry
+        .run(&["status", "a-front"])
+        .stdout
+        .replace('\n', " ");
     let shown = Vec::from_iter(shown.split_whitespace()).join(" ");
-    for text in ["The likely cause is stock, which it calls through cart", "stock v4 got all calls", "trimtab rollback stock v4"] {
+    for text in [
+        "The likely cause is stock, which it calls through cart",
+        "stock v4 got all calls",
+        "trimtab rollback stock v4",
+    ] {
         assert!(shown.contains(text), "{shown}");
     }
     let first = events.recv_timeout(WAIT_TIMEOUT).unwrap();

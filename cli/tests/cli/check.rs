@@ -12,7 +12,11 @@ fn check_names_what_is_missing_until_it_is_there() {
     server.line();
     let alone = registry.run(&["check", "catalog"]);
     assert_eq!(alone.code, Some(11), "{}", alone.stdout);
-    for text in ["× callers: no caller of catalog", "! webhook: none is set", "It would see no calls"] {
+    for text in [
+        "× callers: no caller of catalog",
+        "! webhook: none is set",
+        "It would see no calls",
+    ] {
         assert!(alone.stdout.contains(text), "{}", alone.stdout);
     }
     assert_eq!(registry.run(&["check"]).code, Some(0));
@@ -24,7 +28,10 @@ fn check_names_what_is_missing_until_it_is_there() {
         let forecast = report["rollout"].as_str()?.to_owned();
         (done.code == Some(0) && forecast.contains("about 15 minutes")).then_some(forecast)
     });
-    assert!(forecast.contains("failures") && forecast.contains("responses"), "{forecast}");
+    assert!(
+        forecast.contains("failures") && forecast.contains("responses"),
+        "{forecast}"
+    );
 }
 
 #[test]
@@ -37,5 +44,9 @@ fn rollout_start_warns_of_a_failed_check() {
     });
     let started = registry.run(&["rollout", "start", "catalog", "v2"]);
     assert_eq!(started.code, Some(0));
-    assert!(started.stderr.contains("no caller of catalog is connected"), "{}", started.stderr);
+    assert!(
+        started.stderr.contains("no caller of catalog is connected"),
+        "{}",
+        started.stderr
+    );
 }

@@ -45,8 +45,9 @@ fn every_check_of_the_demo_passes() {
     assert_eq!(done.status.code(), Some(0), "{report:#}\n{story}");
     assert_eq!(report["passed"], true);
     assert_eq!(report["totals"]["lost"], 0);
-    assert_ne!(report["totals"]["releases"]["v3"]["errors"], 0);
-    assert_eq!(report["checks"].as_array().unwrap().len(), 8);
+    assert_eq!(report["totals"]["releases"]["v3"]["errors"], 0);
+    assert_ne!(report["totals"]["releases"]["v2"]["errors"], 0);
+    assert_eq!(report["chapters"].as_array().unwrap().len(), 4);
     nothing_is_left(directory.path());
 }
 

@@ -10,12 +10,12 @@ const REFERENCE: &str = "../../../../docs/reference";
 
 const COMMANDS: &str = "# Commands
 
-Generated from `--help`. Each command also takes the options of `trimtab` itself. `[env: NAME]` is the variable of a flag.
+Generated from `--help`. Each command also takes the [global options](#global-options). `[env: NAME]` is the variable of a flag.
 ";
 
 const EXIT_CODES: &str = "# Exit codes
 
-Generated from `trimtab --help`. The first word is the `code` of the error in JSON.
+Generated from `trimtab exit-codes`. The first word is the `code` of the error in JSON.
 [In an emergency](../guides/emergency.md) says what to do.
 
 | code | meaning |
@@ -31,7 +31,15 @@ fn subcommands(help: &str) -> Vec<&str> {
         .skip(1)
         .take_while(|section| !section.starts_with("Options") && !section.starts_with("Arguments"));
     let lines = lists.flat_map(str::lines);
-    let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let names = lines.flat_map(|line| match line.strip_prefix("  ") {
+        Some(described) => Vec::from_iter(described.split(' ').next()),
+        // The help of `trimtab` itself has lines such as "Inspect:  services, history".
+        None => Vec::from_iter(
+            line.split(":  ")
+                .skip(1)
+                .flat_map(|list| list.trim().split(", ")),
+        ),
+    });
     names.filter(|name| !["", "help"].contains(name)).collect()
 }
 
@@ -58,14 +66,37 @@ fn reference_has_the_help_of_every_command() {
         let level = "#".repeat(name.split(' ').count().max(2));
         page += &format!("\n{level} {name}\n\n```text\n{own}\n```\n");
     }
+    let help = run(&["status", "--help"]).stdout;
+    let global = help
+        .split("\n\n")
+        .find(|section| section.starts_with("Global options:"))
+        .unwrap();
+    page += &format!("\n## Global options\n\n```text\n{global}\n```\n");
     assert!(page.contains("### trimtab cluster readmit\n"));
     golden::check(&format!("{REFERENCE}/commands.md"), &page);
 }
 
 #[test]
-fn reference_has_the_exit_codes() {
+fn help_fits_a_screen_and_names_every_command() {
     let help = run(&["--help"]).stdout;
-    let (_, codes) = help.split_once("\nExit codes").unwrap();
+    assert!(help.lines().count() <= 24, "{help}");
+    assert!(help.lines().all(|line| line.len() <= 80), "{help}");
+    let completions = run(&["completions", "fish"]).stdout;
+    let of_trimtab = completions
+        .lines()
+        .filter(|line| line.contains("needs_command"));
+    let mut all =
+        Vec::from_iter(of_trimtab.filter_map(|line| line.split("-a \"").nth(1)?.split('"').next()));
+    all.retain(|name| !["help", "man"].contains(name));
+    let mut listed = subcommands(&help);
+    all.sort_unstable();
+    listed.sort_unstable();
+    assert_eq!(listed, all);
+}
+
+#[test]
+fn reference_has_the_exit_codes() {
+    let codes = run(&["exit-codes"]).stdout;
     let mut page = EXIT_CODES.to_owned();
     for line in codes.lines().skip(1) {
         page += &match line.strip_prefix("  ").and_then(|row| row.split_once(' ')) {

@@ -49,6 +49,8 @@ mod hung_caller;
 #[cfg(feature = "full")]
 mod hung_replica;
 #[cfg(feature = "full")]
+mod link;
+#[cfg(feature = "full")]
 mod lost_callers;
 mod members;
 mod names;

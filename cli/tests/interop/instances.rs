@@ -58,6 +58,17 @@ impl Instances {
         self.running[id].send_line(flags);
     }
 
+    /// Stops an instance (SIGTERM), and waits until it has drained and ended.
+    pub(crate) fn stop(&mut self, id: &str) {
+        assert_eq!(
+            self.running
+                .remove(id)
+                .expect("a running instance")
+                .terminate(),
+            Some(0)
+        );
+    }
+
     /// Kills an instance (SIGKILL).
     pub(crate) fn kill(&mut self, id: &str) {
         self.running.remove(id).expect("a running instance").kill();

@@ -16,8 +16,6 @@
     reason = "a test fails by panicking, and tells how it went"
 )]
 
-#[path = "../../src/commands/demo/binomial_test.rs"]
-#[allow(unused_imports, reason = "its tests run with those of the binary")]
 mod binomial_test;
 mod callers;
 mod calls;

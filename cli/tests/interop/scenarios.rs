@@ -19,6 +19,7 @@ mod public_edge;
 mod queries;
 mod quiet_call;
 mod refusal;
+mod regions;
 mod reports;
 mod rules;
 mod sticky;
@@ -138,6 +139,10 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
         name: "gateway_serves_only_its_namespace",
         play: edge_hosts::gateway,
+    },
+    Scenario {
+        name: "calls_fail_over_to_another_region_and_return",
+        play: regions::play,
     },
     Scenario {
         name: "edge_passes_ordinary_http",

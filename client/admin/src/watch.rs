@@ -45,7 +45,8 @@ pub enum WatchEvent {
     },
 }
 
-/// Watches one service. It does not count as a caller, so no change waits for its ack.
+/// Watches one service. Unless it is a link, it does not count as a caller, so no change waits for
+/// it.
 #[derive(Debug)]
 pub struct ServiceWatch {
     cluster: Replicas,
@@ -53,6 +54,8 @@ pub struct ServiceWatch {
     service: String,
     hello: wire::Hello,
     known: Known,
+    /// The revision that a link has confirmed. 0: none.
+    confirmed: u64,
     /// The id of the cluster that `known` came from; 0: nothing is known.
     cluster_id: u64,
     stream: Option<OpenStream>,
@@ -99,13 +102,43 @@ impl ServiceWatch {
                 name,
                 zone: String::new(),
                 observer: true,
+                is_link: false,
                 secret: 0,
                 part_of: String::new(),
             },
             known: Known::default(),
+            confirmed: 0,
             cluster_id: 0,
             stream: None,
         }
+    }
+
+    /// Makes this watch count as a link: changes of the service then wait for [`Self::confirm`],
+    /// for 8 seconds at most. Call it before [`Self::next`].
+    #[must_use]
+    pub fn into_link(mut self) -> Self {
+        (self.hello.observer, self.hello.is_link) = (false, true);
+        self.hello.secret = rand::random::<u64>().max(1);
+        self
+    }
+
+    /// Confirms the last view that [`Self::next`] has returned.
+    pub fn confirm(&mut self) {
+        self.confirmed = self.known.revision;
+        if let Some(stream) = &self.stream {
+            self.send_ack(stream);
+        }
+    }
+
+    fn send_ack(&self, stream: &OpenStream) {
+        let ack = wire::Ack {
+            service: self.service.clone(),
+            revision: self.confirmed,
+        };
+        // If the queue is full, the connection is broken, and the next one repeats the ack.
+        let _ = stream.requests.try_send(wire::WatchRequest {
+            kind: Some(Ask::Ack(ack)),
+        });
     }
 
     /// Returns the next change. The first call returns the current state. Fails over to other
@@ -236,7 +269,7 @@ impl ServiceWatch {
                 let before = std::mem::replace(&mut self.cluster_id, welcome.cluster_id);
                 // Revisions of different registries cannot be compared.
                 if before != 0 && before != welcome.cluster_id {
-                    self.known = Known::default();
+                    (self.known, self.confirmed) = (Known::default(), 0);
                     let [_, subscribe] = self.greeting();
                     let request = wire::WatchRequest {
                         kind: Some(subscribe),
@@ -271,6 +304,11 @@ impl ServiceWatch {
                     service: absent.service,
                     revision: absent.revision,
                 }))
+            }
+            // After a reconnect, the replica does not know the last ack.
+            Some(Answer::Unchanged(_)) if self.confirmed > 0 => {
+                self.send_ack(stream);
+                Ok(None)
             }
             Some(Answer::Revoked(revoked)) => {
                 self.cluster.set_revoked(&revoked);

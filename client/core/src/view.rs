@@ -46,6 +46,8 @@ pub(crate) enum GroupState {
     RolledBack,
     /// Being torn down.
     Retiring,
+    /// Has the instances of another region.
+    Remote,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

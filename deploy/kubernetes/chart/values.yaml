@@ -83,6 +83,11 @@ sync:
   tolerations: []
   priorityClassName: ""
 
+# Each link imports services from the registry of another region: see docs/guides/regions.md. An example is
+# { region: west, from: "registry.west.example.com:7070", services: [cart] }. Its Pods have the resources and the placement of the sync.
+# Without cert-manager, the Secret RELEASE-link-REGION must have a certificate with the role source/link.REGION.
+links: []
+
 # An Envoy for plain HTTP. A Service points to it with the selector `trimtab/gateway: RELEASE` and `targetPort: gateway`.
 gateway:
   # Each of these gets a gateway. They must be in sync.namespaces.

@@ -390,6 +390,7 @@ pub enum GroupState {
     Standby = 3,
     Retiring = 4,
     RolledBack = 5,
+    Remote = 6,
 }
 impl GroupState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -404,6 +405,7 @@ impl GroupState {
             Self::Standby => "GROUP_STATE_STANDBY",
             Self::Retiring => "GROUP_STATE_RETIRING",
             Self::RolledBack => "GROUP_STATE_ROLLED_BACK",
+            Self::Remote => "GROUP_STATE_REMOTE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -415,6 +417,7 @@ impl GroupState {
             "GROUP_STATE_STANDBY" => Some(Self::Standby),
             "GROUP_STATE_RETIRING" => Some(Self::Retiring),
             "GROUP_STATE_ROLLED_BACK" => Some(Self::RolledBack),
+            "GROUP_STATE_REMOTE" => Some(Self::Remote),
             _ => None,
         }
     }
@@ -489,6 +492,8 @@ pub struct Hello {
     pub secret: u64,
     #[prost(string, tag = "6")]
     pub part_of: ::prost::alloc::string::String,
+    #[prost(bool, tag = "7")]
+    pub is_link: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2101,6 +2106,7 @@ pub enum AlarmKind {
     #[serde(rename = "unknown")]
     Unspecified = 0,
     ServiceDown = 1,
+    FailedOver = 57,
     GroupDown = 2,
     TooFewInstances = 3,
     InstancesSuspect = 5,
@@ -2148,6 +2154,7 @@ impl AlarmKind {
         match self {
             Self::Unspecified => "ALARM_KIND_UNSPECIFIED",
             Self::ServiceDown => "ALARM_KIND_SERVICE_DOWN",
+            Self::FailedOver => "ALARM_KIND_FAILED_OVER",
             Self::GroupDown => "ALARM_KIND_GROUP_DOWN",
             Self::TooFewInstances => "ALARM_KIND_TOO_FEW_INSTANCES",
             Self::InstancesSuspect => "ALARM_KIND_INSTANCES_SUSPECT",
@@ -2192,6 +2199,7 @@ impl AlarmKind {
         match value {
             "ALARM_KIND_UNSPECIFIED" => Some(Self::Unspecified),
             "ALARM_KIND_SERVICE_DOWN" => Some(Self::ServiceDown),
+            "ALARM_KIND_FAILED_OVER" => Some(Self::FailedOver),
             "ALARM_KIND_GROUP_DOWN" => Some(Self::GroupDown),
             "ALARM_KIND_TOO_FEW_INSTANCES" => Some(Self::TooFewInstances),
             "ALARM_KIND_INSTANCES_SUSPECT" => Some(Self::InstancesSuspect),

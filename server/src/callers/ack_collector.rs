@@ -83,8 +83,8 @@ impl AckCollector {
             services: services.iter().map(ToString::to_string).collect(),
             when_confirmed,
             route_revisions,
-            ..AcksRequest::default()
         };
+        let mut removed = self.poller.running_peers();
         let mut answers = self.peers.ask_all(ASK_TIMEOUT, &request).await;
         // A removed replica is not asked, and only the next poll records its callers as lost.
         removed.retain(|replica| answers.iter().all(|(asked, _)| asked != replica));

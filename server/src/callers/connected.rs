@@ -230,6 +230,13 @@ impl ConnectedCallers {
         self.open(Caller::new(caller_id, secret.max(1), name, String::new()))
     }
 
+    /// Marks a caller as a link, for which changes wait only a short time.
+    pub fn mark_as_link(&self, connection: ConnectionId) {
+        if let Some(caller) = self.lock().callers.get_mut(&connection) {
+            trimtab_proto::link::CALLER_KIND.clone_into(&mut caller.kind);
+        }
+    }
+
     /// Sets what a caller says about itself. It is only shown.
     pub fn set_details(&self, connection: ConnectionId, zone: &str, part_of: Option<PartOf>) {
         if let Some(caller) = self.lock().callers.get_mut(&connection) {

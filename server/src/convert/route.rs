@@ -87,6 +87,7 @@ pub(crate) fn kind_of_group(state: GroupState) -> v1::GroupState {
         GroupState::Active => v1::GroupState::Active,
         GroupState::Standby => v1::GroupState::Standby,
         GroupState::RolledBack => v1::GroupState::RolledBack,
+        GroupState::Remote => v1::GroupState::Remote,
         GroupState::Retiring => v1::GroupState::Retiring,
     }
 }

@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
+use trimtab_proto::link;
 use trimtab_proto::v1::{AcksRequest, AcksResponse, Laggard};
 use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
 use trimtab_registry::name::ServiceName;
@@ -110,6 +111,20 @@ impl Following {
         acks
     }
 
+    /// A fault in another region must not stop changes in this one. So after some seconds, a link
+    /// that has not confirmed is no longer counted. Returns a warning for each such link.
+    fn give_up_links(&self, acks: &mut Acks) -> Vec<String> {
+        let is_late = self.opened.elapsed() >= link::CONFIRMS_WITHIN;
+        let late = acks
+            .laggards
+            .extract_if(.., |caller| is_late && caller.kind == link::CALLER_KIND);
+        let warnings = Vec::from_iter(late.map(|link| {
+            format!("the link {} has not confirmed the change: callers in its region may still use the earlier instances of {}", link.name, link.service)
+        }));
+        acks.callers -= warnings.len();
+        warnings
+    }
+
     fn is_behind(&self) -> bool {
         self.monitor.cluster.raft.status().borrow().applied < self.revision
     }
@@ -127,18 +142,20 @@ impl Following {
             }
             let (began, was_behind) = (Instant::now(), self.is_behind());
             let acks = self.collect();
-            let Some(acks) = self.monitor.cluster.stop.run_until_cancelled(acks).await else {
+            let Some(mut acks) = self.monitor.cluster.stop.run_until_cancelled(acks).await else {
                 self.ended = true;
                 let words = "the replica is stopping; use another one";
                 return Some(Err(Status::unavailable(words)));
             };
+            let late_links = self.give_up_links(&mut acks);
             let all_follow = acks.laggards.is_empty() && !was_behind;
             let pause = if all_follow {
                 ROUND_FOR_ABSENT_EVERY
             } else {
                 ROUND_EVERY
             };
-            let answer = message(acks);
+            let mut answer = message(acks);
+            answer.warnings.extend(late_links);
             let news = match &self.last {
                 None => true,
                 Some((last, at)) => *last != answer || at.elapsed() >= ANSWER_INTERVAL,

@@ -58,6 +58,7 @@ fn of_replica(replica_id: u64, kind: AlarmKind, message: impl Into<String>) -> A
 fn severity(kind: AlarmKind) -> Severity {
     match kind {
         AlarmKind::ServiceDown
+        | AlarmKind::FailedOver
         | AlarmKind::CallsFail
         | AlarmKind::CertificateExpiring
         | AlarmKind::NoLeader

@@ -186,7 +186,13 @@ pub(crate) fn overview(
     };
     let is_settled = details.settles_within.is_zero();
     let groups = view.groups.iter();
-    let by_weight = |group: &GroupName| if is_scraped { load_of(group).calls } else { load.by_weight(&Some(group.clone()), |load| load.calls) };
+    let by_weight = |group: &GroupName| {
+        if is_scraped {
+            load_of(group).calls
+        } else {
+            load.by_weight(&Some(group.clone()), |load| load.calls)
+        }
+    };
     // u128, because a caller can report huge counts.
     let calls_in_all: u128 = groups
         .clone()
@@ -393,7 +399,8 @@ mod tests {
             &cluster,
             &ServiceLoad::default(),
             &ServiceDetails::default(),
- |_| String::new(),        );
+            |_| String::new(),
+        );
         let ids = described
             .third_party_callers
             .iter()
@@ -421,7 +428,8 @@ mod tests {
             &cluster,
             &ServiceLoad::default(),
             &ServiceDetails::default(),
- |_| String::new(),        );
+            |_| String::new(),
+        );
         assert_eq!(described.third_party_callers.len(), THIRD_PARTY_CALLERS_MAX);
         assert_eq!(described.third_party_callers_total, 150);
     }

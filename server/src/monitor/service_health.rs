@@ -21,7 +21,12 @@ pub(super) fn sum_up(mut described: DescribeResponse) -> DescribeResponse {
 }
 
 fn totals(described: &DescribeResponse) -> ServiceTotals {
-    let groups = || described.groups.iter();
+    let groups = || {
+        described
+            .groups
+            .iter()
+            .filter(|group| group.state() != trimtab_proto::v1::GroupState::Remote)
+    };
     ServiceTotals {
         instances: groups().map(|group| group.instances).sum(),
         ready: groups().map(|group| group.ready).sum(),
@@ -99,7 +104,8 @@ mod tests {
             ready: 3,
             calls: 205,
             errors: 7,
-         ..ServiceTotals::default() };
+            ..ServiceTotals::default()
+        };
         assert_eq!(sum_up(catalog(1, 0)).totals, Some(expected));
     }
 

@@ -81,7 +81,7 @@ impl StoredState {
                 .map(|rollout| alarms::rollout::alarms(rollout, service, now_ms)),
             bypass_alarm: newest.and_then(|rollout| alarms::rollout::bypass(rollout, service)),
             revocable: registry.revocable_groups(name),
-            has_sources: !registry.allowed_in(name).is_empty(),
+            has_sources: registry.has_owning_source(name),
             updated_groups: updates
                 .filter_map(|change| change.subject.clone())
                 .collect(),

@@ -105,6 +105,10 @@ impl Setting {
 
     /// Why a caller cannot obey this setting, which is on. `None` if it can.
     fn obstacle(self, route: &Route, caller: &CallerAck) -> Option<&'static str> {
+        // A link makes no calls.
+        if caller.kind == trimtab_proto::link::CALLER_KIND {
+            return None;
+        }
         let program = Program::of(&caller.kind);
         let unless = |feature, reason| (!program.has(feature)).then_some(reason);
         match (self, program.family) {

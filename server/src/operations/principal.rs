@@ -151,11 +151,14 @@ fn require_owner(
             .service(name)
             .into_iter()
             .flat_map(|service| service.instances())
+            .filter(|instance| !instance.group().is_remote())
     };
-    let problem = if registry
+    let problem = if source.is_link() {
+        "a link only imports instances"
+    } else if registry
         .allowed_in(name)
         .iter()
-        .any(|from| from.source != *source)
+        .any(|from| from.source != *source && !from.source.is_link())
     {
         "it allows another source"
     } else if instances().any(|instance| instance.origin().is_none()) {

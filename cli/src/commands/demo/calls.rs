@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of lost calls whose reason is kept.
@@ -45,25 +45,7 @@ pub(super) struct Calls {
 /// The calls of all callers.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClientCalls {
-    counted: Arc<Mutex<Counted>>,
-}
-
-#[derive(Debug, Default)]
-struct Counted {
-    all: Calls,
-    /// The calls that began in the current phase.
-    phase: Calls,
-    phase_began: f64,
-}
-
-/// Counts the calls of one caller in the order in which they began. In the order in which they end,
-/// a release with a queue would seem to get less than its share.
-#[derive(Debug)]
-pub(super) struct InOrder {
-    calls: ClientCalls,
-    next: u64,
-    /// Calls that ended before an earlier one, by number.
-    early: BTreeMap<u64, EndedCall>,
+    all: Arc<Mutex<Calls>>,
 }
 
 /// The current time in seconds since 1970.
@@ -92,74 +74,28 @@ impl Calls {
         answered.sum::<u64>() + self.lost
     }
 
+    pub(super) fn failed(&self) -> u64 {
+        self.releases
+            .values()
+            .map(|tally| tally.errors)
+            .sum::<u64>()
+            + self.lost
+    }
+
     pub(super) fn to(&self, release: &str) -> Tally {
         self.releases.get(release).copied().unwrap_or_default()
     }
 }
 
 impl ClientCalls {
-    fn counted(&self) -> MutexGuard<'_, Counted> {
-        self.counted.lock()
-    }
-
-    pub(super) fn add(&self, call: &EndedCall) {
-        let mut counted = self.counted();
-        counted.all.add(call);
-        if call.began >= counted.phase_began {
-            counted.phase.add(call);
+    /// Adds a line that a caller has printed.
+    pub(super) fn add(&self, line: &str) {
+        if let Ok(call) = serde_json::from_str(line) {
+            self.all.lock().add(&call);
         }
     }
 
     pub(super) fn all(&self) -> Calls {
-        self.counted().all.clone()
-    }
-
-    /// Starts a new phase. Calls that begin after this count for it.
-    pub(super) fn begin_phase(&self) {
-        let mut counted = self.counted();
-        counted.phase = Calls::default();
-        counted.phase_began = wall_clock();
-    }
-
-    pub(super) fn phase(&self) -> Calls {
-        self.counted().phase.clone()
-    }
-}
-
-impl InOrder {
-    pub(super) fn new(calls: ClientCalls) -> Self {
-        Self {
-            calls,
-            next: 0,
-            early: BTreeMap::new(),
-        }
-    }
-
-    /// Adds a line that the caller printed.
-    pub(super) fn add(&mut self, line: &str) {
-        if let Ok(call) = serde_json::from_str::<EndedCall>(line) {
-            self.early.insert(call.number, call);
-        }
-        while let Some(call) = self.early.remove(&self.next) {
-            self.calls.add(&call);
-            self.next += 1;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn call_counts_only_after_all_earlier_calls() {
-        let calls = ClientCalls::default();
-        let mut in_order = InOrder::new(calls.clone());
-        let mut end = |number: u64| {
-            let call = serde_json::json!({ "number": number, "began": 1.0, "seconds": 0.1 });
-            in_order.add(&call.to_string());
-            calls.phase().total()
-        };
-        assert_eq!([1, 2, 0, 4, 3].map(&mut end), [0, 0, 3, 3, 5]);
+        self.all.lock().clone()
     }
 }

@@ -8,7 +8,7 @@ use trimtab_tls::Role;
 use super::calls::ClientCalls;
 use super::processes::Processes;
 use super::screen::Screen;
-use super::{BROKEN, INSTANCES, NEW, OLD, SERVICE};
+use super::{CATALOG, FRONTEND};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -33,17 +33,25 @@ pub(super) async fn stay(
 ) -> Result<(), CliError> {
     let calls = ClientCalls::default();
     let screen = Screen::open(calls.clone());
-    screen.headline("starting three replicas, three releases and callers");
+    screen.headline("starting a registry, a shop and its callers");
     let console = processes.start_replicas().await?;
-    for release in [OLD, NEW, BROKEN] {
-        processes.start_servers(release, INSTANCES).await?;
-    }
-    processes.start_callers(calls_per_second, &calls).await?;
+    processes.start_shop().await?;
+    processes.start_servers(CATALOG, "v2", &[]).await?;
+    processes
+        .start_servers(CATALOG, "v3", &["--fail", "20%"])
+        .await?;
+    // The screen shows the calls that go to the catalog directly.
+    processes
+        .start_callers(FRONTEND, calls_per_second / 4, &ClientCalls::default())
+        .await?;
+    processes
+        .start_callers(CATALOG, calls_per_second - calls_per_second / 4, &calls)
+        .await?;
     drop(screen);
     let program = std::env::current_exe()?;
     let directory = program.parent().unwrap_or(&program);
     let playground = Playground {
-        service: SERVICE,
+        service: CATALOG,
         console,
         endpoints: processes.endpoints(),
         tls: processes.certificate(&Role::Operator("demo".into()))?,
@@ -66,11 +74,11 @@ impl Playground {
 In another terminal:
   export PATH=\"{}:$PATH\"
   export TRIMTAB_ENDPOINTS={}{}
-  trimtab status {SERVICE}              {OLD} has all calls, {NEW} and {BROKEN} have none
-  trimtab rollout start {SERVICE} {BROKEN}    fails a fifth of its calls, and is rolled back
-  trimtab rollout start {SERVICE} {NEW} --step-time 5s --bake 20s
-  trimtab rollback {SERVICE}            takes {NEW} back by hand
-  trimtab history {SERVICE}
+  trimtab status catalog              v1 has all calls, v2 and v3 have none
+  trimtab rollout start catalog v3    fails a fifth of its calls, and is rolled back
+  trimtab rollout start catalog v2 --step-time 5s --bake 20s
+  trimtab rollback catalog            takes v2 back by hand
+  trimtab history catalog
 
 Ctrl-C here ends everything and removes its files.
 ",

@@ -17,15 +17,18 @@ use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::issue::Authority;
 use trimtab_tls::{Credentials, Role, TlsError};
 
-use super::calls::{ClientCalls, InOrder};
-use super::{BROKEN, SERVICE};
+use super::calls::ClientCalls;
+use super::{CART, CATALOG, FRONTEND};
 use crate::commands::{cert, console};
 use crate::error::{CliError, ExitCode};
 
 const REPLICAS: usize = 3;
 
 /// The number of callers with this client library.
-const CALLERS: u32 = 4;
+const CALLERS: u32 = 3;
+
+/// The instances of each release.
+const INSTANCES: usize = 3;
 
 /// The time limit for a process to become ready. This normally takes much less than a second, but
 /// the machine may be busy.
@@ -54,7 +57,6 @@ pub(super) struct Process {
 struct Replica {
     id: u64,
     address: String,
-    arguments: Vec<String>,
     process: Process,
 }
 
@@ -69,8 +71,7 @@ pub(super) struct Processes {
     /// Removed at the end, with all files in it.
     directory: TempDir,
     replicas: Vec<Replica>,
-    /// The servers, each with its release.
-    servers: Vec<(String, Process)>,
+    servers: Vec<Process>,
     callers: Vec<Caller>,
     reservations: Vec<TcpSocket>,
 
@@ -213,11 +214,6 @@ impl Processes {
         Ok(directory.map(|directory| format!("--tls={}", directory.display())))
     }
 
-    /// The number of callers.
-    pub(super) fn callers(&self) -> u32 {
-        self.callers.len() as u32
-    }
-
     /// Starts three replicas, and waits until all of them serve. Returns the address of the
     /// console.
     pub(super) async fn start_replicas(&mut self) -> Result<String, CliError> {
@@ -226,11 +222,11 @@ impl Processes {
             console::start(self.registry()?, (Ipv4Addr::LOCALHOST, 0).into()).await?;
         // It ends with this process.
         tokio::spawn(serving);
-        Ok(url.replacen("/?", &format!("/services/{SERVICE}?"), 1))
+        Ok(url.replacen("/?", "/map?", 1))
     }
 
     /// Returns a free address on loopback. On Linux, the kernel assigns its port to no other socket
-    /// until the demo ends. So a killed replica can listen there again.
+    /// until the demo ends.
     fn reserve_address(&mut self) -> Result<String, CliError> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
@@ -267,7 +263,6 @@ impl Processes {
             self.replicas.push(Replica {
                 id,
                 address: address.clone(),
-                arguments,
                 process,
             });
         }
@@ -288,72 +283,53 @@ impl Processes {
         Ok(())
     }
 
-    /// Restarts a killed replica with its data.
-    pub(super) async fn restart_replica(&mut self, id: u64) -> Result<(), CliError> {
-        let directory = self.directory().to_owned();
-        let replica = self.replica(id)?;
-        let name = format!("replica-{id}-again");
-        replica.process = Process::start(&name, this_program(&replica.arguments)?, &directory)?;
-        replica.process.ready().await.map(drop)
+    /// Starts v1 of all services.
+    pub(super) async fn start_shop(&mut self) -> Result<(), CliError> {
+        self.start_servers(CATALOG, "v1", &[]).await?;
+        self.start_servers(CART, "v1", &["--calls", CATALOG])
+            .await?;
+        self.start_servers(FRONTEND, "v1", &["--calls", CART]).await
     }
 
-    /// Starts more instances of a release, and waits until they are registered.
+    /// Starts the instances of a release, and waits until they are registered. `flags` are those of
+    /// `demo server`.
     pub(super) async fn start_servers(
         &mut self,
-        release: &str,
-        count: usize,
+        service: &str,
+        group: &str,
+        flags: &[&str],
     ) -> Result<(), CliError> {
-        for _ in 0..count {
-            let others = self.servers.iter().filter(|(of, _)| of == release);
-            let id = format!("{release}-{}", others.count() + 1);
-            let endpoints = self.endpoints();
-            let server = [
-                "demo",
-                "server",
-                SERVICE,
-                release,
-                &id,
-                "--latency=20ms",
-                "--endpoints",
-                &endpoints,
-            ];
-            let mut command = this_program(&server)?;
-            command.args(self.tls_flag(&Role::Service(SERVICE.into()))?);
-            if release == BROKEN {
-                command.args(["--fail", "20%", "--slow", "1.5"]);
-            }
-            let mut process = Process::start(&id, command, self.directory())?;
+        let mut command =
+            this_program(&["demo", "server", service, group, group, "--latency=5ms"])?;
+        command.args(flags).args([
+            "--endpoints",
+            &self.endpoints(),
+            "--instances",
+            &INSTANCES.to_string(),
+        ]);
+        command.args(self.tls_flag(&Role::Service(service.into()))?);
+        let mut process = Process::start(&format!("{service}-{group}"), command, self.directory())?;
+        for _ in 0..INSTANCES {
             process.ready().await?;
-            self.servers.push((release.to_owned(), process));
         }
+        self.servers.push(process);
         Ok(())
-    }
-
-    /// Waits until the instances of a release have ended, after a teardown. Returns how many ended
-    /// successfully.
-    pub(super) async fn servers_ended(&mut self, release: &str, limit: Duration) -> usize {
-        let mut ended = 0;
-        for (_, process) in self.servers.iter_mut().filter(|(of, _)| of == release) {
-            let status = process.ended(limit).await;
-            ended += usize::from(status.is_some_and(|status| status.success()));
-        }
-        self.servers.retain(|(of, _)| of != release);
-        ended
     }
 
     /// Starts callers with this client library. They share the load.
     pub(super) async fn start_callers(
         &mut self,
+        service: &str,
         calls_per_second: u32,
         calls: &ClientCalls,
     ) -> Result<(), CliError> {
         let rate = (calls_per_second / CALLERS).max(1).to_string();
         for number in 1..=CALLERS {
-            let (name, endpoints) = (format!("caller-{number}"), self.endpoints());
-            let caller = ["demo", "caller", SERVICE, "--name", &name, "--rate", &rate];
+            let (name, endpoints) = (format!("{service}-caller-{number}"), self.endpoints());
+            let caller = ["demo", "caller", service, "--name", &name, "--rate", &rate];
             let mut command = this_program(&caller)?;
             command.args(["--endpoints", &endpoints]);
-            command.args(self.tls_flag(&Role::Service("shop".into()))?);
+            command.args(self.tls_flag(&Role::Service("visitors".into()))?);
             self.start_caller(&name, command, calls).await?;
         }
         Ok(())
@@ -368,7 +344,7 @@ impl Processes {
         calls: &ClientCalls,
     ) -> Result<(), CliError> {
         let mut process = Process::start(name, command, self.directory())?;
-        let mut calls = InOrder::new(calls.clone());
+        let calls = calls.clone();
         calls.add(&process.ready().await?);
         let lines = process.stdout.take();
         let reader = tokio::spawn(async move {
@@ -400,7 +376,7 @@ impl Processes {
     /// Ends all processes, and removes the directory.
     pub(super) async fn clear(self) -> Result<(), CliError> {
         let callers = self.callers.into_iter().map(|caller| caller.process);
-        let servers = self.servers.into_iter().map(|(_, process)| process);
+        let servers = self.servers;
         let replicas = self.replicas.into_iter().map(|replica| replica.process);
         for mut process in callers.chain(servers).chain(replicas) {
             process.kill().await;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, interval};
 use super::calls::{Calls, ClientCalls};
 use crate::output::format::format_count;
 use crate::output::live::Live;
-use crate::output::table::{BAD, FAINT, GOOD};
+use crate::output::table::{BAD, FAINT, GOOD, wrapped};
 
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -73,7 +73,11 @@ impl Screen {
     }
 
     pub(super) fn say(&self, text: &str) {
-        lock(&self.shared).print(&format!("  {text}"), Style::new());
+        // A URL has no spaces, so it stays on one line.
+        let lines = anstream::adapter::strip_str(&wrapped(" ", Style::new(), text)).to_string();
+        for line in lines.lines() {
+            lock(&self.shared).print(line, Style::new());
+        }
     }
 }
 

@@ -82,7 +82,11 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
     let client = client.transpose()?;
     let dependency = match &args.calls {
         Some(service) => {
-            let caller = global.build_client(Client::builder().name(&args.id).part_of(&args.service, &args.group))?;
+            let caller = global.build_client(
+                Client::builder()
+                    .name(&args.id)
+                    .part_of(&args.service, &args.group),
+            )?;
             Some(CatalogClient::new(caller.service(service).await?))
         }
         None => None,

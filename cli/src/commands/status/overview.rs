@@ -166,7 +166,8 @@ mod tests {
                 ready: instances,
                 calls: 10_000,
                 errors: 50,
-             ..ServiceTotals::default() }),
+                ..ServiceTotals::default()
+            }),
             alarms: alarms.iter().copied().map(alarm).collect(),
             ..catalog()
         }

@@ -346,7 +346,7 @@ fn state_cell(state: GroupState) -> Cell {
     let style = match state {
         GroupState::Active => GOOD,
         GroupState::RolledBack | GroupState::Retiring | GroupState::Unspecified => NOTICE,
-        GroupState::Dark => FAINT,
+        GroupState::Dark | GroupState::Remote => FAINT,
         GroupState::Standby => PLAIN,
     };
     Cell::styled(state.to_string(), style)
@@ -458,7 +458,8 @@ note: latency is unknown, because callers report none: v41
 
     #[test]
     fn callers_without_our_client_are_listed_with_how_far_they_are() {
-        let caller = |kind: &str, name: &str, revision, refusal: &str| ThirdPartyCaller { part_of: String::new(),
+        let caller = |kind: &str, name: &str, revision, refusal: &str| ThirdPartyCaller {
+            part_of: String::new(),
             caller_id: String::new(),
             kind: kind.into(),
             name: name.into(),

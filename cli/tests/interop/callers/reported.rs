@@ -34,7 +34,8 @@ impl Reported {
         let id = runtime.block_on(cluster.get_replica_id(GetReplicaIdRequest {}));
         let request = QueryRequest {
             cluster_id: id.expect("the id of the cluster").get_ref().cluster_id,
-            query: Some(Query::Load(LoadRequest { all_dependencies: false,
+            query: Some(Query::Load(LoadRequest {
+                all_dependencies: false,
                 services: vec![service.to_owned()],
                 all_groups: false,
                 table: TablePeriod::Total.into(),

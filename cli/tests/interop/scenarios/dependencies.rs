@@ -29,7 +29,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
             probe.call(&Request::default());
             let map = map(http);
             let mut all = map["dependencies"].as_array()?.iter();
-            let own = all.find(|own| own["caller_service"] == "shop" && own["caller_group"] == group)?;
+            let own =
+                all.find(|own| own["caller_service"] == "shop" && own["caller_group"] == group)?;
             (own["service"] == SERVICE && own["calls"] != 0 && own["errors"] == 0).then_some(())
         });
         Cell::judged("yes".to_owned(), true)
@@ -38,8 +39,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 
 pub(super) fn map(http: &str) -> Value {
     // With HTTP/1.0, the body is not chunked and ends with the connection.
-    let request =
-        format!("GET /api/v1/map HTTP/1.0\r\nhost: {http}\r\n\r\n");
+    let request = format!("GET /api/v1/map HTTP/1.0\r\nhost: {http}\r\n\r\n");
     let response = plain::send(http, &request);
     assert_eq!(response.status, 200);
     serde_json::from_reader(response.connection).expect("JSON")

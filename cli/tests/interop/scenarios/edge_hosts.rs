@@ -105,8 +105,10 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
         assert_eq!(get("catalog"), "v1");
         let map = super::dependencies::map(http);
         let mut all = map["dependencies"].as_array()?.iter();
-        let found = all.find(|own| own["caller_service"] == "web" && own["caller_group"] == "v7")?;
-        (found["calls"] != 0 && found["errors"] == 0 && found["latency_mean_ms"].is_number()).then_some(())
+        let found =
+            all.find(|own| own["caller_service"] == "web" && own["caller_group"] == "v7")?;
+        (found["calls"] != 0 && found["errors"] == 0 && found["latency_mean_ms"].is_number())
+            .then_some(())
     });
 
     decide("deny", "east/catalog");

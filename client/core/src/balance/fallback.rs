@@ -70,6 +70,8 @@ pub enum FallbackLevel {
     Dark,
     /// Groups that are being torn down.
     Retiring,
+    /// Groups with the instances of another region.
+    Remote,
     /// No group can be reached.
     Nothing,
 }
@@ -81,6 +83,7 @@ impl fmt::Display for FallbackLevel {
             Self::Standby => "calls go to groups that had weight before",
             Self::Dark => "calls go to groups that never had weight",
             Self::Retiring => "calls go to groups that are being torn down",
+            Self::Remote => "calls go to another region",
             Self::Nothing => "no instance can take calls",
         })
     }
@@ -124,11 +127,11 @@ impl Fallback {
 }
 
 fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> FallbackLevel {
-    use FallbackLevel::{Dark, Retiring, Standby, Weighted};
+    use FallbackLevel::{Dark, Remote, Retiring, Standby, Weighted};
     let levels: &[FallbackLevel] = match policy {
         FallbackPolicy::None => &[Weighted],
-        FallbackPolicy::Standby => &[Weighted, Standby, Retiring],
-        FallbackPolicy::Dark => &[Weighted, Standby, Dark, Retiring],
+        FallbackPolicy::Standby => &[Weighted, Standby, Retiring, Remote],
+        FallbackPolicy::Dark => &[Weighted, Standby, Dark, Retiring, Remote],
     };
     let is_reachable = |level: &FallbackLevel| {
         let mut groups = groups.iter();
@@ -152,6 +155,7 @@ impl<T> CandidateGroup<T> {
         match self.state {
             _ if self.weight > 0 => FallbackLevel::Weighted,
             GroupState::Retiring => FallbackLevel::Retiring,
+            GroupState::Remote => FallbackLevel::Remote,
             GroupState::Dark => FallbackLevel::Dark,
             GroupState::RolledBack => FallbackLevel::Nothing,
             GroupState::Standby | GroupState::Active => FallbackLevel::Standby,

@@ -152,6 +152,7 @@ fn state_from_wire(state: wire::GroupState) -> GroupState {
         wire::GroupState::Active => GroupState::Active,
         wire::GroupState::Standby => GroupState::Standby,
         wire::GroupState::RolledBack => GroupState::RolledBack,
+        wire::GroupState::Remote => GroupState::Remote,
         wire::GroupState::Retiring => GroupState::Retiring,
         // A group whose state only a newer registry knows gets no share.
         wire::GroupState::Dark | wire::GroupState::Unspecified => GroupState::Dark,

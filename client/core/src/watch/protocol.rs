@@ -373,6 +373,7 @@ fn hello(caller: &CallerInfo) -> wire::Hello {
         zone: caller.zone.to_string(),
         part_of: caller.part_of.clone(),
         observer: false,
+        is_link: false,
         secret: caller.secret,
     }
 }

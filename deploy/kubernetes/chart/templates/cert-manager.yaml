@@ -41,6 +41,12 @@ spec: { ca: { secretName: {{ $name }}-ca } }
 {{- end }}
 {{- $_ := set $roles (print "gateway/" .) (print "reader/gateway." .) }}
 {{- end }}
+{{- range .Values.links }}
+{{- if not $.Values.certManager.issuerRef }}
+{{- fail "both regions of a link need the same CA. Set certManager.issuerRef to an issuer with that CA" }}
+{{- end }}
+{{- $_ := set $roles (print "link-" .region) (print "source/link." .region) }}
+{{- end }}
 {{- range $key, $role := $roles }}
 {{- $parts := split "/" $key }}
 {{- $owner := $parts._0 }}

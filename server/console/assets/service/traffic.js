@@ -138,13 +138,14 @@ function role({ rollout }, { name, state }) {
   const target = rollout && isLive(rollout) ? rollout.targets[0] : undefined;
   if (target?.canary === name) return 'Canary';
   if (target?.controls.includes(name)) return 'Control';
+  if (state === 'remote') return 'Another region';
   return state === 'dark' ? 'No weight yet' : label(state);
 }
 
 /** @type {(status: DescribeResponse, group: GroupStatus, isNewest: boolean) => Child} */
 function actions({ service, groups, rollout, route }, { name, state, intended_basis_points: weight }, isNewest) {
   // A live rollout owns the weights, and has its own buttons.
-  if (groups.length < 2 || (rollout && isLive(rollout))) return null;
+  if (groups.length < 2 || state === 'remote' || (rollout && isLive(rollout))) return null;
   const hasOnlyRules = weight === 0 && route?.rules.some((rule) => rule.group === name);
   return h('div.actions', {},
     (isNewest || hasOnlyRules) && actionButton({ ...rollBack(service, name), label: 'Roll back' }, 'small caution'),

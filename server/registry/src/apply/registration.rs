@@ -231,6 +231,9 @@ impl Registry {
         if let Some(repeated) = others.iter().find(|other| !ids.insert(&other.id)) {
             return Err(Invalid::new("others.id", &repeated.id, "must occur only once").into());
         }
+        if spec.group.is_remote() {
+            return Err(Rejection::GroupRemote(spec.group.clone()));
+        }
         let Some(service) = self.service(&asked.service) else {
             return self.check_room_for_service().map(|()| None);
         };
@@ -355,7 +358,8 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
         return;
     };
     let group = service.group(instance.group());
-    if instance.declared_status != DeclaredStatus::Ready || group.is_none_or(|group| group.retiring)
+    if instance.declared_status != DeclaredStatus::Ready
+        || group.is_none_or(|group| group.retiring || group.name.is_remote())
     {
         return;
     }

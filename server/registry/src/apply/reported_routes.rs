@@ -74,7 +74,11 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
     let is_retiring =
         |name| service.group(name).is_some_and(|group| group.retiring) || was_torn_down(name);
     let groups: BTreeSet<_> = service.groups.keys().chain(route.groups()).collect();
-    replaces && groups.len() <= GROUPS_MAX && !route.groups().any(is_retiring)
+    replaces
+        && groups.len() <= GROUPS_MAX
+        && !route
+            .groups()
+            .any(|name| is_retiring(name) || name.is_remote())
 }
 
 /// Makes a reported route the first route of the service. Removes the replaced

@@ -277,6 +277,7 @@ fn switches(service: &Service, current: &Route) -> Vec<String> {
     let tallies = service.tally();
     let is_choice = |group: &&Group| {
         !group.retiring
+            && !group.name.is_remote()
             && !group.was_undone
             && group.rollback().is_none()
             && current.weights.get(&group.name) == 0

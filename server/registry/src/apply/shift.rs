@@ -104,6 +104,7 @@ pub(crate) fn named_groups(target: &Target) -> Vec<&GroupName> {
 fn check_group(service: &Service, name: &GroupName, retry: bool) -> Result<(), Rejection> {
     match service.group(name) {
         None => Err(unknown_group(service, name)),
+        Some(_) if name.is_remote() => Err(Rejection::GroupRemote(name.clone())),
         Some(group) if group.retiring => Err(Rejection::GroupRetiring {
             service: service.name().clone(),
             group: name.clone(),

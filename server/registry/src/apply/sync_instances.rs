@@ -21,6 +21,7 @@ use crate::model::service::Service;
 use crate::model::source::{Namespace, Origin, SourceNamespace};
 use crate::model::state::Registry;
 use crate::model::text::Reason;
+use crate::model::validation_error::Invalid;
 
 impl Registry {
     pub(crate) fn sync_instances(
@@ -33,7 +34,9 @@ impl Registry {
         }
         let name = &asked.service;
         let (mut events, mut refused, mut added) = (Vec::new(), Vec::new(), Vec::new());
-        let mut changed = self.claim(at, asked, &mut events);
+        // A link owns no service, so it neither claims one nor restores its route.
+        let is_owner = !asked.source.is_link();
+        let mut changed = is_owner && self.claim(at, asked, &mut events);
         // Instances are added before others are removed. So a group that is being torn down does
         // not end and return when its instances are replaced.
         for instance in &asked.put {
@@ -58,7 +61,10 @@ impl Registry {
             })));
         }
         let is_allowed = (self.allowed_in(name).iter()).any(|from| from.source == asked.source);
-        if is_allowed && let Some(service) = self.service_mut(name) {
+        if is_owner
+            && is_allowed
+            && let Some(service) = self.service_mut(name)
+        {
             if let Some(known) = &asked.known {
                 restore(service, at.revision(), asked, known, &mut events);
             }
@@ -161,6 +167,27 @@ impl Registry {
         is_new
     }
 
+    /// A link fills only the group with its own name, and only in a service that has a route here.
+    /// No other source fills such a group.
+    fn check_link(&self, asked: &SyncInstances, new: &SyncedInstance) -> Result<(), Rejection> {
+        let is_link = asked.source.is_link();
+        if !is_link && new.group.is_remote() {
+            Err(Rejection::GroupRemote(new.group.clone()))
+        } else if is_link && new.group.as_str() != asked.source.as_str() {
+            Err(Invalid::new("group", &new.group, "must be the name of the link").into())
+        } else if is_link
+            && self
+                .service(&asked.service)
+                .and_then(Service::route)
+                .is_none()
+        {
+            let rule = "must have had a ready instance in this region before a link can fill it";
+            Err(Invalid::new("service", &asked.service, rule).into())
+        } else {
+            Ok(())
+        }
+    }
+
     /// Adds or changes one instance. Returns it if it is new in its group.
     fn put(
         &mut self,
@@ -174,6 +201,7 @@ impl Registry {
             let service = asked.service.clone();
             return Err(Rejection::NamespaceNotAllowed { service, from });
         }
+        self.check_link(asked, new)?;
         let forget = match self.service(&asked.service) {
             None => self.check_room_for_service().map(|()| None)?,
             Some(service) if asked.is_registered(service, new) => return Ok(None),

@@ -48,6 +48,9 @@ impl Registry {
         let group = service
             .group(&asked.group)
             .ok_or_else(|| unknown_group(service, &asked.group))?;
+        if asked.group.is_remote() {
+            return Err(Rejection::GroupRemote(asked.group.clone()));
+        }
         let instances = told_to_stop(service, &asked.group);
         let rules = service
             .route()

@@ -28,6 +28,7 @@ pub(crate) fn rank(
         GroupState::Standby => Some(1),
         GroupState::Dark => Some(2),
         GroupState::Retiring => Some(RETIRING),
+        GroupState::Remote => Some(RETIRING + 1),
         GroupState::RolledBack => None,
     }
 }

@@ -16,6 +16,9 @@ pub enum GroupState {
     RolledBack,
     /// Being torn down.
     Retiring,
+    /// Has the instances of another region, from a link. It never has weight, and gets calls only
+    /// when no other group can take them.
+    Remote,
 }
 
 impl fmt::Display for GroupState {
@@ -26,6 +29,7 @@ impl fmt::Display for GroupState {
             GroupState::Standby => "STANDBY",
             GroupState::RolledBack => "ROLLED_BACK",
             GroupState::Retiring => "RETIRING",
+            GroupState::Remote => "REMOTE",
         })
     }
 }

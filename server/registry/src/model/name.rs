@@ -113,6 +113,16 @@ impl GroupName {
     }
 }
 
+/// Begins the name of a link, which is also the name of its source and of its groups.
+pub const LINK_PREFIX: &str = "link.";
+
+impl GroupName {
+    /// Whether the group has the instances of another region. Only a link can have such a group.
+    pub fn is_remote(&self) -> bool {
+        self.as_str().starts_with(LINK_PREFIX)
+    }
+}
+
 impl Default for Zone {
     fn default() -> Self {
         Self("".into())

@@ -52,7 +52,7 @@ impl FallbackPolicy {
     pub fn allows(self, state: GroupState) -> bool {
         match state {
             GroupState::Active => true,
-            GroupState::Standby | GroupState::Retiring => self != Self::None,
+            GroupState::Standby | GroupState::Retiring | GroupState::Remote => self != Self::None,
             GroupState::Dark => self == Self::Dark,
             GroupState::RolledBack => false,
         }

@@ -91,6 +91,13 @@ pub enum Rejection {
         group: GroupName,
     },
 
+    /// The group has the instances of another region.
+    #[error(
+        "group {0} has the instances of another region. It gets calls only when no local instance \
+         is ready, and only its link can change it. To remove it, use `trimtab source deny`"
+    )]
+    GroupRemote(GroupName),
+
     /// The group was rolled back, and the change is not a retry.
     #[error("group {group} of service {service} was taken back by {by}. Nothing was changed")]
     RolledBack {
@@ -365,6 +372,7 @@ impl Rejection {
             } => RefusalKind::NotReady,
             Self::NothingToShareWith { .. }
             | Self::GroupRetiring { .. }
+            | Self::GroupRemote(_)
             | Self::RolledBack { .. }
             | Self::GroupHasWeight { .. }
             | Self::LastReady { .. }

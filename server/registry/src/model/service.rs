@@ -116,7 +116,9 @@ impl Service {
     /// The state of a group in views. A group stays rolled back during its teardown, so that it
     /// gets no fallback calls.
     pub(crate) fn state_for_callers(&self, group: &Group) -> GroupState {
-        if group.rolled_back_by.is_some() {
+        if group.name.is_remote() {
+            GroupState::Remote
+        } else if group.rolled_back_by.is_some() {
             GroupState::RolledBack
         } else if group.retiring {
             GroupState::Retiring

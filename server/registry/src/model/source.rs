@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use crate::model::name::{NAME_BYTES_MAX, check_name};
+use crate::model::name::{LINK_PREFIX, NAME_BYTES_MAX, check_name};
 use crate::model::text::{check_line, checked_text};
 
 /// The longest workload, in bytes: a kind and the name of a Kubernetes object.
@@ -34,6 +34,13 @@ checked_text!(
         "must be at most 320 bytes, without control characters"
     )
 );
+
+impl SourceName {
+    /// Whether the source is a link, which imports the instances of another region.
+    pub fn is_link(&self) -> bool {
+        self.as_str().starts_with(LINK_PREFIX)
+    }
+}
 
 fn check_label(value: &str) -> Result<(), &'static str> {
     let rule = "must be 1 to 63 of [a-z0-9._-], starting and ending with a letter or digit";

@@ -7,8 +7,8 @@ use crate::world::{HEALTHY, World, failing};
 /// A caller, the service that it calls, and how many of its 10 calls a second fail.
 type Edge = (&'static str, &'static str, u64);
 
-/// The sentences about the cause of the failures of `service`. The `changed` services have shipped a
-/// release, 20 seconds after each other, and the last one 20 seconds before the failures.
+/// The sentences about the cause of the failures of `service`. The `changed` services have shipped
+/// a release, 20 seconds after each other, and the last one 20 seconds before the failures.
 fn cause_of(service: &str, changed: &[&str], edges: &[Edge]) -> Option<String> {
     let mut world = World::new(Plan::default());
     for service in changed {
@@ -16,7 +16,9 @@ fn cause_of(service: &str, changed: &[&str], edges: &[Edge]) -> Option<String> {
         world.log.now_ms += 20_000;
     }
     for _ in 0..15 {
-        edges.iter().for_each(|(from, to, errors)| world.report(from, to, 10, *errors));
+        edges
+            .iter()
+            .for_each(|(from, to, errors)| world.report(from, to, 10, *errors));
         world.log.now_ms += 1_000;
     }
     let (failing, log) = (world.poll().failing_dependencies(), &world.log);
@@ -26,13 +28,22 @@ fn cause_of(service: &str, changed: &[&str], edges: &[Edge]) -> Option<String> {
 
 #[track_caller]
 fn assert_names(cause: Option<String>, expected: &str) {
-    let cause = cause.expect("a cause");
-    assert!(cause.starts_with(&format!("The likely cause is {expected},")), "{cause}");
+    let cause = cause.unwrap();
+    assert!(
+        cause.starts_with(&format!("The likely cause is {expected},")),
+        "{cause}"
+    );
 }
 
 #[test]
 fn cause_is_the_release_at_the_end_of_a_diamond() {
-    let diamond = [("web", "cart", 7), ("web", "search", 7), ("web", "ads", 0), ("cart", "db", 7), ("search", "db", 7)];
+    let diamond = [
+        ("web", "cart", 7),
+        ("web", "search", 7),
+        ("web", "ads", 0),
+        ("cart", "db", 7),
+        ("search", "db", 7),
+    ];
     assert_eq!(
         cause_of("web", &["db", "ads"], &diamond).unwrap(),
         "The likely cause is db, which it calls through cart: 70.0% of these calls fail, and that began 15 s ago. db v2 got all calls 40 s before that"
@@ -93,8 +104,16 @@ fn rollout_waits_in_place_for_a_dependency_that_has_changed_and_then_ships() {
     let mut world = in_outage(true);
     fail_for(&mut world, 300);
     assert_eq!(world.stage(), "progressing at 5000");
-    let waits_for = world.controller.checkpoint(world.log.rollout().id).unwrap().waits_for.unwrap();
-    assert!(waits_for.message.contains("db v2 got all calls"), "{waits_for:?}");
+    let waits_for = world
+        .controller
+        .checkpoint(world.log.rollout().id)
+        .unwrap()
+        .waits_for
+        .unwrap();
+    assert!(
+        waits_for.message.contains("db v2 got all calls"),
+        "{waits_for:?}"
+    );
     world.shared_failures = |_| 0.0;
     world.run_to_next_stage();
     assert_eq!(world.stage(), "progressing at 9000");
@@ -107,14 +126,22 @@ fn rollout_waits_for_a_dependency_for_15_minutes_at_most() {
     fail_for(&mut world, 14 * 60);
     assert_eq!(world.stage(), "progressing at 5000");
     fail_for(&mut world, 2 * 60);
-    assert!(world.log.rollout().stepped_back_from.is_some(), "{}", world.stage());
+    assert!(
+        world.log.rollout().stepped_back_from.is_some(),
+        "{}",
+        world.stage()
+    );
 }
 
 #[test]
 fn rollout_steps_back_and_names_a_dependency_that_has_not_changed() {
     let mut world = in_outage(false);
     fail_for(&mut world, 120);
-    assert!(world.log.rollout().stepped_back_from.is_some(), "{}", world.stage());
+    assert!(
+        world.log.rollout().stepped_back_from.is_some(),
+        "{}",
+        world.stage()
+    );
     world.assert_says("The likely cause is db");
 }
 
@@ -126,8 +153,8 @@ fn worse_canary_is_rolled_back_while_a_dependency_fails() {
     assert_eq!(world.log.rollout().state, State::RolledBack);
 }
 
-/// Runs a rollout whose control calls "db" once for each call. The canary makes `factor` such calls,
-/// and `fails` says whether they fail. It hides that from its own callers.
+/// Runs a rollout whose control calls "db" once for each call. The canary makes `factor` such
+/// calls, and `fails` says whether they fail. It hides that from its own callers.
 fn with_outgoing_calls(factor: u64, fails: bool, is_verified: bool) -> World {
     let mut world = World::new(Plan::default());
     world.are_callers_verified = is_verified;
@@ -137,7 +164,12 @@ fn with_outgoing_calls(factor: u64, fails: bool, is_verified: bool) -> World {
         }
         let calls = u64::from(world.log.rollout().share()) / 100;
         world.report("s/v1", "db", 100 - calls, 0);
-        world.report("s/v2", "db", factor * calls, u64::from(fails) * factor * calls);
+        world.report(
+            "s/v2",
+            "db",
+            factor * calls,
+            u64::from(fails) * factor * calls,
+        );
         world.run(1);
     }
     world
@@ -145,7 +177,10 @@ fn with_outgoing_calls(factor: u64, fails: bool, is_verified: bool) -> World {
 
 #[test]
 fn reported_calls_of_a_release_feed_the_signal_of_outgoing_calls() {
-    for (factor, fails, says) in [(10, false, "number of calls to db"), (1, true, "rate of failed calls to db")] {
+    for (factor, fails, says) in [
+        (10, false, "number of calls to db"),
+        (1, true, "rate of failed calls to db"),
+    ] {
         let world = with_outgoing_calls(factor, fails, true);
         assert_eq!(world.log.rollout().state, State::RolledBack, "{says}");
         world.assert_says(says);
@@ -155,5 +190,8 @@ fn reported_calls_of_a_release_feed_the_signal_of_outgoing_calls() {
 
 #[test]
 fn caller_that_has_not_proven_its_service_cannot_stop_a_release() {
-    assert_eq!(with_outgoing_calls(10, true, false).log.rollout().state, State::Done);
+    assert_eq!(
+        with_outgoing_calls(10, true, false).log.rollout().state,
+        State::Done
+    );
 }

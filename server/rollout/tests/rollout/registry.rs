@@ -157,7 +157,10 @@ impl Log {
             policy: None,
             rules: None,
         }];
-        let change = Change { at_ms: self.now_ms, ..Change::default() };
+        let change = Change {
+            at_ms: self.now_ms,
+            ..Change::default()
+        };
         self.apply(&Command::Shift(Shift { shifts, change }));
     }
 

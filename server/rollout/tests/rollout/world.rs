@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trimtab_load::dependencies::{Calls, Dependencies, Source};
-use trimtab_load::load::Load;
 use trimtab_load::history::History;
+use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
@@ -139,8 +139,8 @@ impl World {
             calls_per_second: 100.0,
             reports_latencies: true,
             reports_unreachable: false,
-are_callers_verified: true,
- canary: HEALTHY,
+            are_callers_verified: true,
+            canary: HEALTHY,
             control: HEALTHY,
             seconds: 0,
             teardowns: Vec::new(),
@@ -232,15 +232,30 @@ are_callers_verified: true,
 
     /// Reports calls from a release, such as "s/v1", to another service.
     pub(crate) fn report(&mut self, from: &str, to: &str, calls: u64, errors: u64) {
-        let source = Source { release: from.parse().ok(), is_verified: self.are_callers_verified };
-        let (now, calls) = (Duration::from_millis(self.log.now_ms), Calls::of(&Load { calls, errors, ..Load::default() }));
-        self.replicas[1].dependencies.add(now, &source, &to.parse().unwrap(), calls);
+        let source = Source {
+            release: from.parse().ok(),
+            is_verified: self.are_callers_verified,
+        };
+        let (now, calls) = (
+            Duration::from_millis(self.log.now_ms),
+            Calls::of(&Load {
+                calls,
+                errors,
+                ..Load::default()
+            }),
+        );
+        self.replicas[1]
+            .dependencies
+            .add(now, &source, &to.parse().unwrap(), calls);
     }
 
     pub(crate) fn poll(&self) -> Poll {
         let mut poll = Poll::default();
         for (id, replica) in (1..).zip(&self.replicas) {
-            poll.add(id, (!replica.is_silent).then(|| replica.answer(self.log.now_ms)));
+            poll.add(
+                id,
+                (!replica.is_silent).then(|| replica.answer(self.log.now_ms)),
+            );
         }
         poll
     }
@@ -385,8 +400,12 @@ impl Replica {
             });
         LoadResponse {
             services: totals.collect(),
-process_id: self.process_id,
- dependencies: self.dependencies.messages(Duration::from_millis(now_ms), &["s".parse().unwrap()], false),
+            process_id: self.process_id,
+            dependencies: self.dependencies.messages(
+                Duration::from_millis(now_ms),
+                &["s".parse().unwrap()],
+                false,
+            ),
             ..LoadResponse::default()
         }
     }

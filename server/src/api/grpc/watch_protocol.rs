@@ -230,6 +230,9 @@ impl WatchStream {
             callers.connect_observer()
         } else {
             let connection = callers.connect_client(caller_id, hello.secret, name);
+            if hello.is_link {
+                callers.mark_as_link(connection);
+            }
             callers.set_details(
                 connection,
                 &chosen_name(&hello.zone),

@@ -65,7 +65,11 @@ pub(super) async fn get(
 impl Serialize for Targets<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.iter().flat_map(|service| {
-            service.instances().map(|instance| TargetGroup {
+            // The Prometheus of the other region scrapes the remote instances.
+            let local = service
+                .instances()
+                .filter(|instance| !instance.group().is_remote());
+            local.map(|instance| TargetGroup {
                 targets: [instance.address().as_str()],
                 labels: labels(service, instance),
             })

@@ -281,7 +281,7 @@ fn capacity(members: &[Member<'_>]) -> u64 {
 }
 
 /// Endpoints that take a group's calls while the client cannot connect to any of its own, in order:
-/// groups with weight, the heaviest first, then groups that had traffic before.
+/// groups with weight, the heaviest first, then groups that had traffic before, then other regions.
 ///
 /// A client detects by itself that all instances of a release are gone, also when the registry has
 /// no quorum. Groups that never had traffic are left out: a client whose own network fails for a
@@ -301,9 +301,9 @@ fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Membe
         of_level.flat_map(|part| &part.members).copied().collect()
     };
     let levels: &[Level] = if trusts_suspect {
-        &[Level::Standby, Level::Dark, Level::Retiring]
+        &[Level::Standby, Level::Dark, Level::Retiring, Level::Remote]
     } else {
-        &[Level::Standby]
+        &[Level::Standby, Level::Remote]
     };
     let weighted = weighted.into_iter().map(|part| part.members.clone());
     let others = levels.iter().map(|level| without_weight(*level));

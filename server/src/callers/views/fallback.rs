@@ -6,8 +6,8 @@
 //! and applies it to its own connections.
 //!
 //! Calls go to the first of these levels at which a group has a READY instance:
-//! groups with weight, standby groups, dark groups, retiring groups. The policy can forbid the
-//! levels without weight. A group that was rolled back gets no calls.
+//! groups with weight, standby groups, dark groups, retiring groups, remote groups. The policy can
+//! forbid the levels without weight. A group that was rolled back gets no calls.
 //!
 //! SUSPECT instances may be dead, or alive without a connection to the registry. If one or two
 //! instances of a level are SUSPECT, they count as dead. If at least three are SUSPECT, with more
@@ -41,6 +41,8 @@ pub enum Level {
     Dark,
     /// Groups being torn down.
     Retiring,
+    /// Groups with the instances of another region.
+    Remote,
     /// No instance can be called.
     Nothing,
 }
@@ -133,6 +135,7 @@ impl<'a> CoveredGroup<'a> {
                 GroupState::Standby | GroupState::Active => Level::Standby,
                 GroupState::Dark => Level::Dark,
                 GroupState::RolledBack => Level::Nothing,
+                GroupState::Remote => Level::Remote,
                 GroupState::Retiring => Level::Retiring,
             },
             weight: 0,

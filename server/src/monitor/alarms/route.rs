@@ -25,7 +25,9 @@ pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
     let carrying = coverage.groups.iter().filter(|group| group.weight > 0);
     let carrying: Vec<&CoveredGroup<'_>> = carrying.collect();
     let is_served = carrying.iter().any(is_ready);
-    let kind = if is_served {
+    let kind = if coverage.level == Level::Remote {
+        AlarmKind::FailedOver
+    } else if is_served {
         AlarmKind::GroupDown
     } else {
         AlarmKind::ServiceDown
@@ -69,11 +71,17 @@ pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
         let message = format!("{moved}, by the newest route that instances reported");
         return vec![raise(message, "To make it the route", reroute(view))];
     }
-    let switch = switch(view, &coverage);
+    let switch = switch(view, &coverage).filter(|_| coverage.level != Level::Remote);
     let start = format!("Start instances of {lost}");
     let (message, advice) = match (coverage.level, &switch) {
+        (Level::Remote, _) => (format!("{moved}, in another region"), start),
         (Level::Nothing, None) => {
-            let unused: Vec<_> = coverage.groups.iter().filter(is_ready).collect();
+            let unused: Vec<_> = coverage
+                .groups
+                .iter()
+                .filter(is_ready)
+                .filter(|group| !group.name.is_remote())
+                .collect();
             let cause = match names(&unused).as_str() {
                 "" => "no instance is ready".to_owned(),
                 unused => format!(
@@ -163,9 +171,12 @@ fn replaced_group(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) 
 
 /// The action that sends all calls to a ready group. `None` if no group may get them.
 fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
-    let mut able = (coverage.groups.iter())
-        .filter(is_ready)
-        .filter(|group| !matches!(group.state, GroupState::Retiring | GroupState::RolledBack));
+    let mut able = (coverage.groups.iter()).filter(is_ready).filter(|group| {
+        !matches!(
+            group.state,
+            GroupState::Retiring | GroupState::RolledBack | GroupState::Remote
+        )
+    });
     match (able.next()?, able.next()) {
         (only, None) => Some(Action::Switch(group_ref(&view.service, only.name))),
         // The command lists the groups to choose from.

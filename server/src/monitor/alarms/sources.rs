@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trimtab_proto::link;
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind, SilentNamespace, SourceStatus};
 use trimtab_registry::printable::quoted;
@@ -68,6 +69,25 @@ fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
     );
     let seconds = time.as_secs();
     let alarm = match source.problem.as_str() {
+        problem if name.starts_with(link::PREFIX) => {
+            let (cause, advice) = match problem {
+                "" => (
+                    "no process of it is connected".to_owned(),
+                    "Start `trimtab link`",
+                ),
+                problem => (
+                    quoted(problem),
+                    "Repair the network to the other region, or its registry",
+                ),
+            };
+            let message = format!(
+                "{name} has been broken for {seconds} s: {cause}. Its {instances} instances stay as they were. After 10 minutes they are removed, unless they are needed"
+            );
+            Alarm {
+                advice: advice.to_owned(),
+                ..alarm(AlarmKind::SourceSilent, message)
+            }
+        }
         "" => Alarm {
             advice: "Start its sync. If the source is gone for good".to_owned(),
             action: command(format!("trimtab source remove {name}")),

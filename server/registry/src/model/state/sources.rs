@@ -36,6 +36,13 @@ impl Registry {
         allowed.map_or(&[], |allowed| &allowed.namespaces)
     }
 
+    /// Whether a source that is no link may have instances of this service.
+    pub fn has_owning_source(&self, service: &ServiceName) -> bool {
+        self.allowed_in(service)
+            .iter()
+            .any(|from| !from.source.is_link())
+    }
+
     /// Allows a namespace. Returns false if it was allowed before.
     pub(crate) fn allow(
         &mut self,
@@ -78,7 +85,7 @@ impl Registry {
         }
         if let Some(allowed) = Arc::make_mut(&mut self.cluster).allowed.get_mut(service) {
             allowed.namespaces.retain(|other| !deny || other != from);
-            allowed.is_confirmed = true;
+            allowed.is_confirmed |= !from.source.is_link();
         }
         Ok(())
     }
@@ -91,7 +98,10 @@ impl Registry {
 
     /// Whether the name of a service is free for the first namespace that sends instances.
     pub(crate) fn is_unclaimed(&self, service: &ServiceName) -> bool {
-        self.service(service).is_none() && !self.cluster.allowed.contains_key(service)
+        let allowed = self.cluster.allowed.get(service);
+        let is_claimed =
+            allowed.is_some_and(|allowed| allowed.is_confirmed || self.has_owning_source(service));
+        self.service(service).is_none() && !is_claimed
     }
 
     /// Removes the namespaces of a service. Returns false if it never had any.

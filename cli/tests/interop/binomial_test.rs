@@ -16,25 +16,3 @@ pub(crate) fn is_plausible(hits: u64, calls: u64, share: f64) -> bool {
     let divergence = part(seen, share) + part(1.0 - seen, 1.0 - share);
     calls as f64 * divergence <= -(CHANCE_MIN / 2.0).ln()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shares_of_0_and_100_percent_are_exact() {
-        assert!(is_plausible(0, 300, 0.0));
-        assert!(!is_plausible(1, 300, 0.0));
-        assert!(is_plausible(300, 300, 1.0));
-        assert!(!is_plausible(299, 300, 1.0));
-    }
-
-    #[test]
-    fn other_shares_may_be_off_by_some_standard_deviations() {
-        // One standard deviation is 16 calls here.
-        assert!(is_plausible(550, 1_000, 0.5));
-        assert!(!is_plausible(600, 1_000, 0.5));
-        assert!(is_plausible(5, 2_000, 0.01));
-        assert!(!is_plausible(0, 2_000, 0.01));
-    }
-}

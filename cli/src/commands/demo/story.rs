@@ -1,0 +1,279 @@
+//! The story of the demo. A shop has three services: the frontend calls the cart, which calls the
+//! catalog.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+use trimtab_admin::AdminClient;
+use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
+use trimtab_admin::percent::WHOLE;
+use trimtab_admin::rollout::{Plan, RolloutKey, Start};
+use trimtab_proto::v1::alarm::Action;
+use trimtab_proto::v1::{GroupRef, Rollout, RolloutState};
+
+use super::calls::{Calls, ClientCalls};
+use super::processes::Processes;
+use super::screen::Screen;
+use super::{CART, CATALOG, FRONTEND};
+use crate::error::{CliError, ExitCode};
+use crate::output::format::format_count;
+use crate::output::rollout::{has_ended, share};
+
+/// The time limit for one thing to happen. The machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What has happened in the demo.
+#[derive(Debug, Serialize)]
+pub(super) struct Report {
+    pub(super) passed: bool,
+    chapters: Vec<Chapter>,
+    totals: Calls,
+}
+
+#[derive(Debug, Serialize)]
+struct Chapter {
+    /// What should happen, as a sentence.
+    claim: &'static str,
+    passed: bool,
+}
+
+pub(super) struct Story<'a> {
+    pub(super) processes: &'a mut Processes,
+    pub(super) screen: &'a Screen,
+    pub(super) calls: ClientCalls,
+    /// The time that a reader gets after each chapter. It also sets the length of the rollouts.
+    pub(super) pause: Duration,
+}
+
+impl Story<'_> {
+    pub(super) async fn tell(mut self, calls_per_second: u32) -> Result<Report, CliError> {
+        self.screen
+            .headline("A shop starts: frontend calls cart, and cart calls catalog");
+        let console = self.processes.start_replicas().await?;
+        self.screen
+            .say(&format!("Watch it in a browser: {console}"));
+        self.processes.start_shop().await?;
+        self.processes
+            .start_callers(FRONTEND, calls_per_second, &self.calls)
+            .await?;
+        sleep(self.pause).await;
+        let chapters = [
+            (
+                "A good release has shipped.",
+                self.ship_good_release().await?,
+            ),
+            (
+                "A release that lost a field has gone back, although all its calls succeeded.",
+                self.refuse_wrong_responses().await?,
+            ),
+            (
+                "The failures of the frontend were traced to a release of the catalog.",
+                self.trace_fault().await?,
+            ),
+            (
+                "A replica of the registry has died, and no call has failed.",
+                self.kill_leader().await?,
+            ),
+        ];
+        self.processes.finish_callers().await?;
+        let (chapters, totals) = (
+            chapters.map(|(claim, passed)| Chapter { claim, passed }),
+            self.calls.all(),
+        );
+        Ok(Report {
+            passed: totals.lost == 0 && chapters.iter().all(|chapter| chapter.passed),
+            chapters: chapters.into(),
+            totals,
+        })
+    }
+
+    async fn ship_good_release(&mut self) -> Result<bool, CliError> {
+        self.screen.headline("1. frontend v2 is a good release");
+        self.processes
+            .start_servers(FRONTEND, "v2", &["--calls", CART])
+            .await?;
+        Ok(self.roll_out("v2").await?.state() == RolloutState::Done)
+    }
+
+    async fn refuse_wrong_responses(&mut self) -> Result<bool, CliError> {
+        self.screen
+            .headline("2. frontend v3 answers each call with OK, but a field is missing");
+        self.processes
+            .start_servers(FRONTEND, "v3", &["--calls", CART, "--no-title", "100%"])
+            .await?;
+        let rollout = self.roll_out("v3").await?;
+        Ok(rollout.state() == RolloutState::RolledBack && rollout.message.contains("field"))
+    }
+
+    async fn trace_fault(&mut self) -> Result<bool, CliError> {
+        self.screen
+            .headline("3. A person switches to catalog v2, which fails most calls");
+        self.processes
+            .start_servers(CATALOG, "v2", &["--fail", "70%"])
+            .await?;
+        let admin = self.admin()?;
+        admin
+            .shift(
+                &[ServiceShift::new(
+                    CATALOG,
+                    ShiftTarget::SwitchTo("v2".to_owned()),
+                )],
+                &options(),
+            )
+            .await?;
+        let alarm = until("an alarm with a cause", async || {
+            let alarms = admin.describe(FRONTEND).await?.alarms;
+            Ok(alarms
+                .into_iter()
+                .find(|alarm| alarm.likely_cause == CATALOG))
+        })
+        .await?;
+        self.screen.say(&format!("The alarm: {alarm}"));
+        sleep(self.pause).await;
+        let Some(Action::Rollback(GroupRef { service, group })) = alarm.action else {
+            return Ok(false);
+        };
+        self.screen.say("The person runs that command.");
+        admin
+            .rollback(
+                &[RollbackTarget::new(&service, Undo::Group(group))],
+                &options(),
+            )
+            .await?;
+        self.until_calls_succeed().await?;
+        sleep(self.pause).await;
+        Ok(true)
+    }
+
+    async fn kill_leader(&mut self) -> Result<bool, CliError> {
+        self.screen
+            .headline("4. The leader of the registry is killed");
+        let (admin, before) = (self.admin()?, self.calls.all());
+        let leader = admin.cluster_status().await?.leader_id;
+        self.processes.kill_replica(leader).await?;
+        let next = until("a new leader", async || {
+            let next = admin.cluster_status().await?.leader_id;
+            Ok(Some(next).filter(|next| ![0, leader].contains(next)))
+        })
+        .await?;
+        sleep(self.pause).await;
+        let after = self.calls.all();
+        let (calls, failed) = (
+            after.total() - before.total(),
+            after.failed() - before.failed(),
+        );
+        self.screen.say(&format!("Replica {next} leads instead of replica {leader}. Of {} calls since then, {failed} have failed.", format_count(calls)));
+        Ok(calls > 0 && failed == 0)
+    }
+
+    /// Runs a rollout of the frontend, with steps of seconds instead of minutes.
+    async fn roll_out(&self, group: &str) -> Result<Rollout, CliError> {
+        let start = Start {
+            canaries: vec![GroupRef {
+                service: FRONTEND.to_owned(),
+                group: group.to_owned(),
+            }],
+            plan: Plan {
+                steps_basis_points: vec![WHOLE / 10, WHOLE / 4, WHOLE / 2],
+                step_time: Some(self.pause),
+                bake: Some(self.pause * 3),
+                // All processes compete for the cores of one machine, and these signals compare
+                // latencies.
+                ignore: ["latency", "open-calls", "service"]
+                    .map(str::to_owned)
+                    .into(),
+                ..Plan::default()
+            },
+            replace: false,
+        };
+        let admin = self.admin()?;
+        let key = RolloutKey::Id(admin.start_rollout(&start, &options()).await?.rollout().id);
+        let mut shown = None;
+        let rollout = until("the end of the rollout", async || {
+            let rollout = admin.rollout(&key).await?.rollout().clone();
+            if let Some(share) =
+                share(&rollout).filter(|_| !has_ended(&rollout) && shown != rollout.step)
+            {
+                self.screen
+                    .say(&format!("{group} gets {share} of the calls."));
+                shown = rollout.step;
+            }
+            Ok(Some(rollout).filter(has_ended))
+        })
+        .await?;
+        // The first sentence of the verdict has its reason.
+        let reason = rollout.message.split(". ").next().unwrap_or_default();
+        let end = if rollout.state() == RolloutState::Done {
+            "has all calls"
+        } else {
+            "was rolled back"
+        };
+        self.screen
+            .say(&format!("{group} {end}, because {reason}."));
+        sleep(self.pause).await;
+        Ok(rollout)
+    }
+
+    async fn until_calls_succeed(&self) -> Result<(), CliError> {
+        until("the end of the failures", async || {
+            let before = self.calls.all();
+            sleep(Duration::from_secs(1)).await;
+            let after = self.calls.all();
+            Ok((after.total() > before.total() && after.failed() == before.failed()).then_some(()))
+        })
+        .await
+    }
+
+    fn admin(&self) -> Result<AdminClient, CliError> {
+        Ok(AdminClient::new(self.processes.registry()?).with_deadline(TIMEOUT))
+    }
+}
+
+impl Report {
+    pub(super) fn text(&self) -> String {
+        let lines = self.chapters.iter().map(|chapter| {
+            format!(
+                "{} {}\n",
+                if chapter.passed { "√" } else { "× Not so:" },
+                chapter.claim
+            )
+        });
+        let lost = match self.totals.lost {
+            0 => String::new(),
+            lost => format!(
+                "× {lost} calls got no answer: {}\n",
+                self.totals.reasons.join("; ")
+            ),
+        };
+        format!(
+            "\n{}{lost}\nTo try the commands yourself: trimtab demo --stay\n",
+            String::from_iter(lines)
+        )
+    }
+}
+
+fn options() -> ChangeOptions {
+    ChangeOptions {
+        actor: "trimtab demo".into(),
+        ..ChangeOptions::default()
+    }
+}
+
+async fn until<T>(
+    what: &str,
+    mut look: impl AsyncFnMut() -> Result<Option<T>, CliError>,
+) -> Result<T, CliError> {
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(found) = look().await? {
+            return Ok(found);
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+    let message =
+        format!("the demo has waited {TIMEOUT:.0?} for {what}. This machine may be too busy");
+    Err(CliError::new(ExitCode::Failed, message).hint("trimtab demo --calls-per-second 100"))
+}

@@ -1,0 +1,220 @@
+//! Writes the imported instances to the local registry, over one `Sources.Sync` stream.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Status, Streaming};
+use tracing::{info, warn};
+use trimtab_client::Error;
+use trimtab_client::registry::{MESSAGE_BYTES_MAX, ReplicaChannel, Replicas, Retry};
+use trimtab_proto::link::NAMESPACE;
+use trimtab_proto::v1::sources_client::SourcesClient;
+use trimtab_proto::v1::sync_request::Request;
+use trimtab_proto::v1::sync_response::Response;
+use trimtab_proto::v1::{
+    ServiceInstances, SourceServices, SyncHeartbeat, SyncOpen, SyncRequest, SyncResponse,
+};
+
+use super::{Link, Wanted, Written};
+use crate::actor;
+use crate::args::GlobalArgs;
+use crate::error::CliError;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A replica that does not answer within this time is left.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An operator can allow the link at any time, and the registry can lose its instances.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The registry accepts 512 bytes, and a character has at most 4.
+const PROBLEM_CHARS_MAX: usize = 128;
+
+/// Has one request in flight at a time.
+struct Stream {
+    requests: mpsc::UnboundedSender<SyncRequest>,
+    responses: Streaming<SyncResponse>,
+}
+
+/// Returns only if the registry refuses the certificate of a link that has never connected.
+pub(super) async fn keep_writing(
+    link: &Link,
+    mut replicas: Replicas,
+    global: &GlobalArgs,
+) -> CliError {
+    let (mut has_connected, mut last_error) = (false, String::new());
+    loop {
+        let opening = replicas.open("Sync", Retry::ReadOnly, RESPONSE_TIMEOUT, |channel| {
+            Stream::open(channel, link)
+        });
+        let error = match opening.await {
+            Ok((stream, connection)) => {
+                has_connected = true;
+                let Err(status) = stream.write(link).await;
+                replicas.fail_over(connection);
+                status.message().to_owned()
+            }
+            Err(error @ Error::PermissionDenied(_)) if !has_connected => return error.into(),
+            Err(error) => {
+                // A connection keeps the certificate that it began with, which may have expired.
+                replicas = global.replicas().unwrap_or(replicas);
+                error.to_string()
+            }
+        };
+        link.written.send_replace(Written::default());
+        if last_error != error {
+            warn!(
+                error,
+                "the link has no stream to the local registry, and tries again"
+            );
+            last_error = error;
+        }
+        sleep(HEARTBEAT_INTERVAL).await;
+    }
+}
+
+impl Stream {
+    /// Waits for the first response, because only that shows that the replica is the leader.
+    async fn open(channel: ReplicaChannel, link: &Link) -> Result<tonic::Response<Stream>, Status> {
+        let (requests, queue) = mpsc::unbounded_channel();
+        let open = SyncOpen {
+            source: link.name.clone(),
+            process: actor::host().unwrap_or_else(|| "unnamed".to_owned()),
+        };
+        let _ = requests.send(SyncRequest {
+            request: Some(Request::Open(open)),
+        });
+        let mut client = SourcesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let responses = client
+            .sync(UnboundedReceiverStream::new(queue))
+            .await?
+            .into_inner();
+        let mut stream = Stream {
+            requests,
+            responses,
+        };
+        let first = heartbeat(&link.wanted.borrow());
+        stream.ask(Request::Heartbeat(first)).await?;
+        Ok(tonic::Response::new(stream))
+    }
+
+    async fn write(mut self, link: &Link) -> Result<std::convert::Infallible, Status> {
+        let (mut changes, mut repeat_at) = (link.wanted.subscribe(), Instant::now());
+        // The last result of each service that was logged.
+        let mut logged = BTreeMap::new();
+        loop {
+            let wanted = changes.borrow_and_update().clone();
+            let heartbeat = heartbeat(&wanted);
+            let is_current = heartbeat.problem.is_empty();
+            let state = self.ask(Request::Heartbeat(heartbeat)).await?;
+            let is_active = matches!(state, Response::State(state) if state.active);
+            link.written
+                .send_modify(|written| written.is_standby = !is_active);
+            if is_active && is_current {
+                let repeats = Instant::now() >= repeat_at;
+                for (service, set) in wanted
+                    .iter()
+                    .filter_map(|(service, wanted)| Some((service, wanted.instances.as_ref()?)))
+                {
+                    let is_written = link
+                        .written
+                        .borrow()
+                        .sets
+                        .get(service)
+                        .is_some_and(|(own, _)| Arc::ptr_eq(own, set));
+                    if is_written && !repeats {
+                        continue;
+                    }
+                    let request = ServiceInstances {
+                        service: service.clone(),
+                        instances: set.to_vec(),
+                        known: None,
+                    };
+                    let Response::Result(result) = self.ask(Request::Instances(request)).await?
+                    else {
+                        return Err(Status::internal("the response fits no request"));
+                    };
+                    let outcome = (
+                        set.len(),
+                        result
+                            .refused
+                            .into_iter()
+                            .next()
+                            .map(|refused| refused.reason),
+                    );
+                    if logged.insert(service.clone(), outcome.clone()).as_ref() != Some(&outcome) {
+                        match outcome {
+                            (_, Some(reason)) => {
+                                warn!(service, reason, "the local registry refuses instances")
+                            }
+                            (instances, None) => info!(service, instances, "imported"),
+                        }
+                    }
+                    link.written.send_modify(|written| {
+                        written
+                            .sets
+                            .insert(service.clone(), (Arc::clone(set), result.revision));
+                    });
+                }
+                if repeats {
+                    // This removes the services that the link has imported before its restart.
+                    self.ask(Request::Services(SourceServices {
+                        services: wanted.into_keys().collect(),
+                    }))
+                    .await?;
+                    repeat_at = Instant::now() + REPEAT_INTERVAL;
+                }
+            }
+            let _ = timeout(HEARTBEAT_INTERVAL, changes.changed()).await;
+        }
+    }
+
+    async fn ask(&mut self, request: Request) -> Result<Response, Status> {
+        // If the stream has ended, its responses say why.
+        let _ = self.requests.send(SyncRequest {
+            request: Some(request),
+        });
+        let answer = async {
+            loop {
+                match self
+                    .responses
+                    .message()
+                    .await?
+                    .and_then(|message| message.response)
+                {
+                    // A link restores no routes.
+                    Some(Response::Known(_)) => {}
+                    Some(response) => return Ok(response),
+                    None => return Err(Status::unavailable("the replica closed the stream")),
+                }
+            }
+        };
+        timeout(RESPONSE_TIMEOUT, answer)
+            .await
+            .map_err(|_| Status::unavailable("the replica does not answer"))?
+    }
+}
+
+fn heartbeat(wanted: &BTreeMap<String, Wanted>) -> SyncHeartbeat {
+    let problem = wanted.values().find_map(|wanted| {
+        let is_unknown = wanted.instances.is_none();
+        wanted
+            .problem
+            .as_deref()
+            .or(is_unknown.then_some("the other registry has not answered yet"))
+    });
+    SyncHeartbeat {
+        problem: problem
+            .unwrap_or_default()
+            .chars()
+            .filter(|letter| !letter.is_control())
+            .take(PROBLEM_CHARS_MAX)
+            .collect(),
+        namespaces: [(NAMESPACE.to_owned(), String::new())].into(),
+    }
+}

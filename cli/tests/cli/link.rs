@@ -1,0 +1,137 @@
+//! Tests of `trimtab link` between two registries.
+
+use rustix::process::Signal;
+use serde_json::Value;
+use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
+
+use crate::process::start_registry;
+
+fn server(registry: &Registry, group: &str) -> Process {
+    let process = registry.start_command(&["demo", "server", "cart", group, &format!("{group}-0")]);
+    process.line();
+    process
+}
+
+fn link(into: &Registry, region: &str, from: &Registry) -> Process {
+    into.json(&["source", "allow", "cart", &format!("link.{region}")]);
+    into.start_command(&["link", region, "cart", "--from", &from.endpoints()])
+}
+
+/// Waits until the imported instances are exactly these.
+fn until_imported(registry: &Registry, ids: &[&str]) {
+    registry.until(&["resolve", "cart"], |view| {
+        let all = view["instances"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter_map(|instance| instance["id"].as_str());
+        all.filter(|id| id.starts_with("link."))
+            .eq(ids.iter().copied())
+    });
+}
+
+fn has_alarm(status: &Value, kind: &str) -> bool {
+    status["alarms"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .any(|alarm| alarm["kind"] == kind)
+}
+
+#[test]
+fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
+    let (east, west) = (start_registry(), start_registry());
+    let _there = ["v1", "v2"].map(|group| server(&west, group));
+    let [old, new] = ["v1", "v2"].map(|group| server(&east, group));
+    east.json(&["switch", "cart", "v2"]);
+    west.json(&["canary", "cart", "v2", "--share", "50%"]);
+    let _copies = [link(&east, "west", &west), link(&east, "west", &west)];
+    until_imported(&east, &["link.west.v1-0"]);
+    for line in [
+        "switch cart link.west --force",
+        "canary cart link.west --share 5%",
+        "shift cart v2=50 link.west=50",
+        "rollout start cart link.west",
+        "teardown cart link.west --force",
+        "register cart link.east 127.0.0.1:9",
+    ] {
+        let refused = east.run(&Vec::from_iter(line.split(' ')));
+        assert_eq!(refused.code, Some(5), "{line}: {}", refused.stderr);
+        assert!(
+            refused.stderr.contains("another region"),
+            "{line}: {}",
+            refused.stderr
+        );
+    }
+
+    assert_eq!([old.terminate(), new.terminate()], [Some(0); 2]);
+    east.until(&["status", "cart"], |status| {
+        has_alarm(status, "failed_over")
+    });
+    // The other region ships while it has these calls.
+    west.json(&["switch", "cart", "v2", "--wait"]);
+    until_imported(&east, &["link.west.v2-0"]);
+    east.json(&["policy", "cart", "--fallback", "none"]);
+    east.until(&["status", "cart"], |status| {
+        has_alarm(status, "service_down")
+    });
+
+    let _returned = ["v1", "v2"].map(|group| server(&east, group));
+    east.json(&["rollback", "cart"]);
+    assert_eq!(
+        east.json(&["status", "cart"])["route"]["weights"]["v1"],
+        10_000
+    );
+}
+
+#[test]
+fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
+    let (east, west) = (start_registry(), start_registry());
+    let _servers = [&east, &west].map(|registry| ["v1", "v2"].map(|group| server(registry, group)));
+    let links = [link(&east, "west", &west), link(&west, "east", &east)];
+    until_imported(&east, &["link.west.v1-0"]);
+    until_imported(&west, &["link.east.v1-0"]);
+    let jobs =
+        [&east, &west].map(|registry| registry.start_command(&["switch", "cart", "v2", "--wait"]));
+    for mut job in jobs {
+        assert!(job.wait().success());
+    }
+    until_imported(&east, &["link.west.v2-0"]);
+    until_imported(&west, &["link.east.v2-0"]);
+
+    // A frozen link looks like a network that drops all packets.
+    links.iter().for_each(|link| link.signal(Signal::STOP));
+    let done = west.run(&["rollback", "cart", "v2", "--wait", "--timeout=1m"]);
+    assert_eq!(done.code, Some(0), "{}", done.stderr);
+    assert!(
+        (done.stdout + &done.stderr).contains("link.west"),
+        "the link is not named"
+    );
+    east.until(&["status", "cart"], |status| {
+        has_alarm(status, "source_silent")
+    });
+    until_imported(&east, &["link.west.v2-0"]);
+    links.iter().for_each(|link| link.signal(Signal::CONT));
+    until_imported(&east, &["link.west.v1-0"]);
+    east.until(&["status", "cart"], |status| {
+        !has_alarm(status, "source_silent")
+    });
+}
+
+#[test]
+fn link_creates_no_service_and_needs_an_operator() {
+    let (east, west) = (start_registry(), start_registry());
+    let _there = server(&west, "v1");
+    let _link = link(&east, "west", &west);
+    east.until(&["source", "list"], |list| {
+        list["sources"][0]["active"]
+            .as_str()
+            .is_some_and(|name| !name.is_empty())
+    });
+    assert_eq!(east.run(&["resolve", "cart"]).code, Some(4));
+    let _here = server(&east, "v7");
+    until_imported(&east, &["link.west.v1-0"]);
+    east.json(&["source", "deny", "cart", "link.west"]);
+    until_imported(&east, &[]);
+}

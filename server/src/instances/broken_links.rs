@@ -1,0 +1,79 @@
+//! Removes the instances of a link that has been broken for long, while this replica leads.
+//!
+//! Their addresses may belong to other services by then. But as long as no local instance is ready,
+//! old addresses are better than none, so these instances stay.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{debug, info};
+use trimtab_registry::command::{Command, SyncInstances};
+use trimtab_registry::instance::Status;
+use trimtab_registry::service::Service;
+use trimtab_registry::source::SourceName;
+use trimtab_registry::text::Identity;
+
+use crate::callers::views::fallback::{Coverage, Level};
+use crate::cluster::Cluster;
+use crate::instances::Instances;
+use crate::tasks::ticks;
+use crate::wall_clock;
+
+const KEPT_FOR: Duration = Duration::from_secs(600);
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Runs for one term of this replica as the leader.
+pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: u64) {
+    let mut ticks = ticks(CHECK_INTERVAL);
+    loop {
+        ticks.tick().await;
+        let registry = cluster.raft.registry();
+        let links = registry
+            .sources()
+            .into_iter()
+            .filter(|source| source.is_link());
+        for (link, status) in instances.sources.statuses(Instant::now(), links) {
+            if !link.is_link() || status.silent_for() < Some(KEPT_FOR) {
+                continue;
+            }
+            for removal in Vec::from_iter(
+                registry
+                    .services_of(&link)
+                    .filter_map(|service| removal(service, &link, term)),
+            ) {
+                let service = removal.service.clone();
+                match cluster.raft.propose(Command::SyncInstances(removal)).await {
+                    Ok(_) => info!(%link, %service, "removed the instances of a broken link"),
+                    Err(error) => {
+                        debug!(%link, %service, %error, "the instances of a broken link stay")
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The command that removes the instances of a link from a service, if the service can do without.
+fn removal(service: &Service, link: &SourceName, term: u64) -> Option<SyncInstances> {
+    let of_link = service
+        .instances()
+        .filter(|instance| instance.is_of_source(link));
+    let remove = Vec::from_iter(of_link.map(|instance| instance.id().clone()));
+    let view = service.view().filter(|_| !remove.is_empty())?;
+    let is_served_locally = Coverage::of(&view).level < Level::Remote
+        && service
+            .instances()
+            .any(|instance| !instance.group().is_remote() && instance.status() == Status::Ready);
+    is_served_locally.then(|| SyncInstances {
+        term,
+        source: link.clone(),
+        service: service.name().clone(),
+        put: Vec::new(),
+        remove,
+        known: None,
+        identity: Identity::default(),
+        at_ms: wall_clock::now_ms(),
+    })
+}
