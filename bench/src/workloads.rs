@@ -175,6 +175,13 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         run: |trial| Box::pin(rollouts::run(trial)),
         ..DEFAULT
     },
+    Workload {
+        name: "dependencies",
+        description: "1,000 services each call 10 others: the CPU time of the leader of 3 replicas",
+        backends: &["trimtab"],
+        run: |trial| Box::pin(rollouts::dependencies::run(trial)),
+        ..DEFAULT
+    },
 ];
 
 /// Formats a number of replicas: "1 replica", "3 replicas".

@@ -295,8 +295,14 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     )
 }
 
-fn with(finding: Finding, sentence: &str) -> Finding {
-    Finding::new(finding.cause, format!("{}. {sentence}", finding.message))
+/// Adds sentences to a finding. Two findings can share a sentence, and it is said only once.
+fn with(mut finding: Finding, sentences: &str) -> Finding {
+    for sentence in sentences.split(". ") {
+        if !finding.message.split(". ").any(|said| said == sentence) {
+            finding.message.extend([". ", sentence]);
+        }
+    }
+    Finding::new(finding.cause, finding.message)
 }
 
 impl Findings {

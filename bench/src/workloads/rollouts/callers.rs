@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use tonic::transport::Channel;
 use trimtab_proto::latency::Latencies;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind;
@@ -23,34 +24,48 @@ const SERVICES_PER_CALLER: usize = 20;
 /// The calls to a group in each report. They take 1 to 100 ms, and one of them fails.
 const CALLS: u64 = 100;
 
-/// Starts the callers. A task ends only with an error.
+/// Starts callers of all services on each replica. A task ends only with an error.
 pub(super) async fn start(channels: &Channels, all: &[Service]) -> Result<JoinSet<Result<()>>> {
     let mut tasks = JoinSet::new();
     for (number, services) in all.chunks(SERVICES_PER_CALLER).enumerate() {
         for replica in 0..REPLICAS {
-            let (requests, receiver) = mpsc::channel(1 + SERVICES_PER_CALLER);
             let hello = Hello {
                 caller_id: format!("caller-{number}-{replica}"),
-                secret: 1,
                 ..Hello::default()
             };
-            send(&requests, Kind::Hello(hello)).await?;
-            for service in services {
-                let subscribe = Subscribe {
-                    service: service.name.clone(),
-                    takes_deltas: true,
-                    ..Subscribe::default()
-                };
-                send(&requests, Kind::Subscribe(subscribe)).await?;
-            }
-            let mut client = DiscoveryClient::new(channels.get(replica));
-            let responses = client.watch(ReceiverStream::new(receiver)).await;
-            let responses = responses.map_err(Error::call("opening a watch"))?;
-            tasks.spawn(read(responses.into_inner()));
-            tasks.spawn(report(requests, services.to_vec()));
+            start_one(&mut tasks, channels.get(replica), hello, services.to_vec()).await?;
         }
     }
     Ok(tasks)
+}
+
+/// Adds the tasks of one caller of at most 20 services.
+pub(super) async fn start_one(
+    tasks: &mut JoinSet<Result<()>>,
+    channel: Channel,
+    hello: Hello,
+    services: Vec<Service>,
+) -> Result<()> {
+    let (requests, receiver) = mpsc::channel(1 + SERVICES_PER_CALLER);
+    send(&requests, Kind::Hello(Hello { secret: 1, ..hello })).await?;
+    for service in &services {
+        let subscribe = Subscribe {
+            service: service.name.clone(),
+            takes_deltas: true,
+            ..Subscribe::default()
+        };
+        send(&requests, Kind::Subscribe(subscribe)).await?;
+    }
+    let responses = DiscoveryClient::new(channel)
+        .watch(ReceiverStream::new(receiver))
+        .await;
+    tasks.spawn(read(
+        responses
+            .map_err(Error::call("opening a watch"))?
+            .into_inner(),
+    ));
+    tasks.spawn(report(requests, services));
+    Ok(())
 }
 
 async fn read(mut responses: Streaming<WatchResponse>) -> Result<()> {

@@ -78,6 +78,8 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
         sentences
             .push("To compare CPU and memory too, start the instances with --metrics".to_owned());
     }
+    // Several services can have the same sentence.
+    sentences.dedup();
     sentences.join(". ")
 }
 

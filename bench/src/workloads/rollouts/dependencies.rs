@@ -1,0 +1,59 @@
+//! Each service calls ten others: the CPU time of the leader, against the same reports from callers
+//! that name no service.
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use trimtab_proto::v1::Hello;
+
+use super::{REPLICAS, Service, callers, leader_cpu, register};
+use crate::counting_channel::Channels;
+use crate::error::{Error, Result};
+use crate::fixtures::group_name;
+use crate::workloads::Trial;
+use crate::workloads::register::CONNECTIONS;
+
+const DEPENDENCIES: usize = 10;
+
+/// The streams of one connection are limited.
+const CHANNELS: usize = 10 * REPLICAS;
+
+pub(in crate::workloads) async fn run(mut trial: Trial<'_>) -> Result<()> {
+    let profile = trial.profile;
+    let cluster = trial.start(REPLICAS).await?;
+    let services: Vec<Service> = (0..profile.rollouts).map(Service::new).collect();
+    register(&*cluster.connect(CONNECTIONS).await?, &services).await?;
+    let channels = Channels::open(&cluster.connection_options(CHANNELS)).await?;
+    let mut cpu = [0.0; 2];
+    for (is_named, cpu) in [false, true].into_iter().zip(&mut cpu) {
+        let mut tasks = JoinSet::new();
+        for (number, own) in services.iter().enumerate() {
+            let hello = Hello {
+                caller_id: format!("caller-{number}-{is_named}"),
+                part_of: String::from_iter(
+                    is_named.then(|| format!("{}/{}", own.name, group_name(0))),
+                ),
+                ..Hello::default()
+            };
+            let called = services
+                .iter()
+                .cycle()
+                .skip(number + 1)
+                .take(DEPENDENCIES)
+                .cloned();
+            callers::start_one(&mut tasks, channels.get(number), hello, called.collect()).await?;
+        }
+        sleep(profile.rollout_duration / 6).await;
+        *cpu = leader_cpu(&cluster, profile.rollout_duration / 3).await?;
+        if let Some(ended) = tasks.try_join_next() {
+            ended.map_err(Error::other("a caller"))??;
+        }
+    }
+    let case = format!("{} services", services.len());
+    trial.record(
+        &case,
+        "leader CPU with unnamed callers, % of a core",
+        cpu[0],
+    );
+    trial.record(&case, "leader CPU with dependencies, % of a core", cpu[1]);
+    Ok(())
+}
