@@ -185,6 +185,14 @@ const BOUNDS: &[Bound] = &[
         ["rollouts", "1000 rollouts", rollouts::ADDED_CPU],
         Below(Fixed(10.0)),
     ),
+    bound(
+        [
+            "dependencies",
+            "1000 services",
+            rollouts::dependencies::ADDED_CPU,
+        ],
+        Below(Fixed(10.0)),
+    ),
     over_tls(["lookup", lookup::CASE, RATE], Above(Times(0.7, TRIMTAB))),
     over_tls(
         ["failover", failover::KILLED, failover::RECOVERY],

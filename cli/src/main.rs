@@ -266,14 +266,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn help_lists_each_command_once() {
-        let help = help::with_groups(Cli::command()).render_help().to_string();
-        for verb in Cli::command().get_subcommands() {
-            assert_eq!(help.matches(&format!("\n  {verb} ")).count(), 1, "{verb}");
-        }
-    }
-
-    #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
     }

@@ -1,7 +1,7 @@
 //! Many rollouts bake at once: the CPU time of the leader, against the same load without them.
 
 mod callers;
-pub(super) mod dependencies;
+pub(crate) mod dependencies;
 
 use std::time::{Duration, Instant};
 

@@ -126,6 +126,9 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
         report.checks.extend(service::checks(&status, &metrics));
         report
             .checks
+            .extend(service::links(&status, &admin.sources().await?));
+        report
+            .checks
             .extend(service::alarms(std::slice::from_ref(&status)));
         report.metrics = metrics.found();
         report.rollout = Some(forecast::of(&status, report.metrics.as_ref()));

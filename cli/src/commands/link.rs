@@ -4,14 +4,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
 use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::warn;
 use trimtab_admin::AdminClient;
+use trimtab_client::Error;
 use trimtab_client::registry::Replicas;
 use trimtab_proto::link::PREFIX;
-use trimtab_proto::v1::SourceInstance;
+use trimtab_proto::v1::{AllowedNamespace, SourceInstance};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::source::SourceName;
 
@@ -23,14 +27,16 @@ use crate::signals::asked_to_stop;
 mod import;
 mod sync;
 
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
 pub(crate) const EXAMPLES: &str = "\
 The ready instances of each named service in the other region appear here as one more group. That
 group never has weight. It gets calls only while no local group has a ready instance. Name only
 services whose other region can take the load of both.
 
 An operator must first allow the link in each service. The command runs until it is stopped, and two
-copies can run side by side. With TLS, both regions use one CA, and the link needs the certificate
-source/link.REGION.
+copies can run side by side. Each copy must name all services that allow the link. With TLS, both
+regions use one CA, and the link needs the certificate source/link.REGION.
 
 Examples:
   trimtab source allow cart link.west
@@ -57,7 +63,6 @@ struct Link {
     name: String,
     /// What to import, by service.
     wanted: watch::Sender<BTreeMap<String, Wanted>>,
-    written: watch::Sender<Written>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -70,15 +75,6 @@ struct Wanted {
 
 /// Sets are compared by their pointers.
 type Set = Arc<[SourceInstance]>;
-
-/// What this process has done in the local registry.
-#[derive(Debug, Default)]
-struct Written {
-    /// Whether another copy of this link writes instead.
-    is_standby: bool,
-    /// The last set of each service, with the local revision that has it.
-    sets: BTreeMap<String, (Set, u64)>,
-}
 
 pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let invalid =
@@ -102,7 +98,6 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
     let link = Link {
         name,
         wanted: watch::Sender::new(wanted.clone()),
-        written: watch::Sender::default(),
     };
     let admins = (AdminClient::new(here.clone()), AdminClient::new(there));
     let imports = join_all(
@@ -110,9 +105,45 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
             .keys()
             .map(|service| import::follow(&link, service, &admins.0, &admins.1)),
     );
+    let writes = async {
+        require_all_named(&link.name, &args.services, &admins.0).await?;
+        Err(sync::keep_writing(&link, here, global).await)
+    };
     tokio::select! {
         () = stopped => Ok(()),
         _ = imports => Ok(()),
-        error = sync::keep_writing(&link, here, global) => Err(error),
+        result = writes => result,
+    }
+}
+
+/// The copy that writes removes the imports of all services that it does not name. So a copy with
+/// another list would end the failover of those services when it takes over.
+async fn require_all_named(
+    link: &str,
+    named: &[String],
+    here: &AdminClient,
+) -> Result<(), CliError> {
+    let list = loop {
+        match here.sources().await {
+            Ok(list) => break list,
+            Err(error @ Error::PermissionDenied(_)) => return Err(error.into()),
+            Err(error) => {
+                warn!(%error, "the local registry does not answer, and the link tries again")
+            }
+        }
+        sleep(RETRY_AFTER).await;
+    };
+    let mut allowed = list
+        .allowed
+        .into_iter()
+        .filter(|allowed| allowed.source == link);
+    match allowed.find(|allowed| !named.contains(&allowed.service)) {
+        None => Ok(()),
+        Some(AllowedNamespace { service, .. }) => Err(CliError::new(
+            ExitCode::Refused,
+            format!(
+                "{service} allows {link}, but this command does not name it. Name all such services in one command, or run: trimtab source deny {service} {link}"
+            ),
+        )),
     }
 }

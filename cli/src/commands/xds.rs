@@ -64,7 +64,8 @@ struct BootstrapArgs {
     /// The name of this client in `trimtab status` [default: this machine's name]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Its own service and release, for the console [default: the service of its certificate]
+    /// Its own service and release, by which alarms find the cause of a failure [default: the
+    /// service of its certificate]
     #[arg(long, value_name = "SERVICE[/GROUP]", value_parser = part_of)]
     part_of: Option<String>,
     /// The zone it runs in

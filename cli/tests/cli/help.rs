@@ -82,11 +82,13 @@ fn help_fits_a_screen_and_names_every_command() {
     assert!(help.lines().count() <= 24, "{help}");
     assert!(help.lines().all(|line| line.len() <= 80), "{help}");
     let completions = run(&["completions", "fish"]).stdout;
-    let of_trimtab = completions
-        .lines()
-        .filter(|line| line.contains("needs_command"));
-    let mut all =
-        Vec::from_iter(of_trimtab.filter_map(|line| line.split("-a \"").nth(1)?.split('"').next()));
+    let lines = completions.lines();
+    let mut all = Vec::from_iter(lines.filter_map(|line| {
+        line.split("needs_command\" -f -a \"")
+            .nth(1)?
+            .split('"')
+            .next()
+    }));
     all.retain(|name| !["help", "man"].contains(name));
     let mut listed = subcommands(&help);
     all.sort_unstable();
@@ -125,7 +127,8 @@ fn each_command_has_a_man_page_with_its_flags_and_examples() {
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     let page = |name: &str| fs::read_to_string(directory.join(format!("{name}.1"))).unwrap();
     for verb in subcommands(&run(&["--help"]).stdout) {
-        assert!(page("trimtab").contains(&format!("trimtab\\-{verb}(1)")));
+        let reference = format!("trimtab-{verb}(1)").replace('-', r"\-");
+        assert!(page("trimtab").contains(&reference), "{verb}");
         let text = page(&format!("trimtab-{verb}"));
         let (_, examples) = text.split_once("\n.nf\n").expect(verb);
         assert!(examples.contains("trimtab "), "{text}");

@@ -135,3 +135,57 @@ fn link_creates_no_service_and_needs_an_operator() {
     east.json(&["source", "deny", "cart", "link.west"]);
     until_imported(&east, &[]);
 }
+
+#[test]
+fn link_imports_the_next_release_if_the_oldest_one_is_down() {
+    let (east, west) = (start_registry(), start_registry());
+    let [old, _new] = ["v1", "v2"].map(|group| server(&west, group));
+    let _here = server(&east, "v7");
+    west.json(&["canary", "cart", "v2", "--share", "90%", "--force"]);
+    let _link = link(&east, "west", &west);
+    until_imported(&east, &["link.west.v1-0"]);
+    assert_eq!(old.terminate(), Some(0));
+    until_imported(&east, &["link.west.v2-0"]);
+}
+
+#[test]
+fn link_that_would_not_import_an_allowed_service_is_refused() {
+    let (east, west) = (start_registry(), start_registry());
+    let _here = server(&east, "v7");
+    east.json(&["source", "allow", "cart", "link.west"]);
+    let refused = east.run(&["link", "west", "pay", "--from", &west.endpoints()]);
+    assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("source deny cart link.west"),
+        "{}",
+        refused.stderr
+    );
+    let checked = east.run(&["check", "cart"]).stdout;
+    assert!(
+        checked.contains("× failover: link.west has no ready"),
+        "{checked}"
+    );
+}
+
+#[test]
+fn standby_copy_does_not_confirm_what_the_active_one_has_not_written() {
+    let (east, west) = (start_registry(), start_registry());
+    let _there = ["v1", "v2"].map(|group| server(&west, group));
+    let here = server(&east, "v7");
+    let active = link(&east, "west", &west);
+    until_imported(&east, &["link.west.v1-0"]);
+    let _standby = link(&east, "west", &west);
+    west.until(&["status", "cart"], |status| {
+        status["callers_confirmed"] == 2
+    });
+    assert_eq!(here.terminate(), Some(0));
+
+    active.signal(Signal::STOP);
+    west.json(&["switch", "cart", "v2"]);
+    // Only the standby copy can confirm, and it must first have taken over.
+    west.until(&["status", "cart"], |status| {
+        status["callers_confirmed"].as_u64() >= Some(1)
+    });
+    let view = east.json(&["resolve", "cart"]).to_string();
+    assert!(!view.contains("link.west.v1-0"), "{view}");
+}

@@ -22,9 +22,8 @@ const CHANGE_WITHIN: Duration = Duration::from_secs(600);
 /// The start of failures is known only from reports, and the clocks of replicas differ.
 const CLOCK_TOLERANCE_MS: u64 = 3_000;
 
-/// A dependency explains the failures of a service only if it has at least one failed call for so
-/// many of them.
-const FAILURES_FOR_ONE: u64 = 4;
+/// A dependency or a release explains failures only if it can account for one in so many of them.
+const FAILURES_FOR_ONE: u64 = 2;
 
 /// The most services that one search visits. It bounds the work when a whole system fails.
 const VISITED_MAX: usize = 64;
@@ -91,15 +90,18 @@ impl FailingDependencies {
         errors: u64,
         now_ms: u64,
     ) -> Option<LikelyCause> {
-        let change = |name, edge: &Edge| suspected_change(registry, name, now_ms, edge.failing_for);
+        let change = |name, edge: &Edge| suspected_change(registry, name, now_ms, edge);
         let reached = self.reach(service, errors);
         let suspects = reached.iter().filter_map(|(name, (through, edge))| {
             let own = change(name, edge);
             // In a cycle, each service explains the failures of the others. Only the order of their
             // changes can tell them apart.
-            if let Some((_, back)) = self.reach(name, 0).get(service) {
-                let at = |change: Option<&SuspectedChange>| change.map(|change| change.at_ms);
-                (at(own.as_ref()) > at(change(service, back).as_ref())).then_some(())?;
+            let at = |change: Option<&SuspectedChange>| change.map(|change| change.at_ms);
+            let onward = self.reach(name, 0);
+            for caller in through.iter().copied().chain([service]) {
+                if let Some((_, back)) = onward.get(caller) {
+                    (at(own.as_ref()) > at(change(caller, back).as_ref())).then_some(())?;
+                }
             }
             Some(LikelyCause {
                 service: (*name).clone(),
@@ -148,15 +150,16 @@ impl FailingDependencies {
     }
 }
 
-/// The last change before the failures that gave calls to a group which still has some.
+/// The last change before the failures that gave calls to a group which still has enough of them to
+/// explain the failures.
 fn suspected_change(
     registry: &Registry,
     name: &ServiceName,
     now_ms: u64,
-    failing_for: Duration,
+    edge: &Edge,
 ) -> Option<SuspectedChange> {
     let service = registry.service(name)?;
-    let began_ms = now_ms.saturating_sub(failing_for.as_millis() as u64);
+    let began_ms = now_ms.saturating_sub(edge.failing_for.as_millis() as u64);
     let changes = service
         .history()
         .chain(service.other_changes())
@@ -166,12 +169,16 @@ fn suspected_change(
                 return None;
             }
             let (group, weight) = changed_group(change)?;
-            (service.weight(&group) > 0).then_some(SuspectedChange {
-                group,
-                weight,
-                at_ms: change.at_ms,
-                lead,
-            })
+            let calls =
+                edge.calls.calls as f64 * f64::from(service.weight(&group)) / f64::from(WHOLE);
+            (calls * FAILURES_FOR_ONE as f64 >= edge.calls.errors as f64).then_some(
+                SuspectedChange {
+                    group,
+                    weight,
+                    at_ms: change.at_ms,
+                    lead,
+                },
+            )
         });
     changes.max_by_key(|change| change.at_ms)
 }

@@ -45,6 +45,8 @@ pub struct Judge {
     /// The dependency that likely causes the failures of a service, and the intervals since it has
     /// last failed.
     dependency: Option<(LikelyCause, u32)>,
+    /// Whether a dependency has made the service worse, and the service is not yet healthy again.
+    is_in_outage: bool,
 }
 
 impl Judge {
@@ -62,6 +64,7 @@ impl Judge {
             state,
             awaits_callers: false,
             dependency: None,
+            is_in_outage: false,
         };
         judge.follow(rollout);
         judge
@@ -322,6 +325,8 @@ impl Judge {
             Classification::Suspected,
         ]);
         let is_worse = has(&[Classification::WorseMean, Classification::LastingWorseMean]);
+        let waits_for_dependency =
+            self.dependency.is_some() && has(&[Classification::ServiceWorse]);
         let state = &mut self.state;
         // A query can be worse although no caller reports its calls.
         let needs_calls = rollout.plan.if_no_data == IfNoData::Hold;
@@ -331,10 +336,16 @@ impl Judge {
             (state.suspected_intervals + 1) * u32::from(has(&[Classification::Suspected]));
         state.healthy_intervals =
             (state.healthy_intervals + u32::from(!is_silent)) * u32::from(is_healthy);
-        state.dependency_intervals +=
-            u32::from(self.dependency.is_some() && has(&[Classification::ServiceWorse]));
+        state.dependency_intervals += u32::from(waits_for_dependency);
         if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back {
             (state.steps_back, state.dependency_intervals) = (0, 0);
+        }
+        // The calls of an outage cannot prove that the canary is good. So the step begins again
+        // afterwards, as it does after a step back.
+        self.is_in_outage |= waits_for_dependency;
+        if is_healthy && std::mem::take(&mut self.is_in_outage) && rollout.is_live() {
+            state.step = None;
+            self.follow(rollout);
         }
     }
 

@@ -12,6 +12,7 @@ use crate::fixtures::group_name;
 use crate::workloads::Trial;
 use crate::workloads::register::CONNECTIONS;
 
+pub(crate) const ADDED_CPU: &str = "leader CPU of the dependencies, % of a core";
 const DEPENDENCIES: usize = 10;
 
 /// The streams of one connection are limited.
@@ -55,5 +56,6 @@ pub(in crate::workloads) async fn run(mut trial: Trial<'_>) -> Result<()> {
         cpu[0],
     );
     trial.record(&case, "leader CPU with dependencies, % of a core", cpu[1]);
+    trial.record(&case, ADDED_CPU, cpu[1] - cpu[0]);
     Ok(())
 }

@@ -50,6 +50,7 @@ fn subject(alarm: &Alarm) -> &'static str {
         AlarmKind::CertificateDue
         | AlarmKind::CertificateExpiring
         | AlarmKind::CertificateInvalid => "tls",
+        AlarmKind::SourceSilent => "sources",
         AlarmKind::WebhookFails => "webhook",
         _ => "replicas",
     }

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
-use trimtab_proto::v1::{DescribeResponse, InspectMetricsRequest, InspectMetricsResponse};
-use trimtab_proto::{eureka, metrics_endpoint, urgency};
+use trimtab_proto::v1::{
+    AllowedNamespace, DescribeResponse, InspectMetricsRequest, InspectMetricsResponse,
+    InstanceStatus, ListSourcesResponse,
+};
+use trimtab_proto::{eureka, link, metrics_endpoint, urgency};
 
 use super::{Check, registry};
 use crate::error::{CliError, ExitCode};
@@ -59,6 +62,7 @@ pub(super) async fn inspect(
 
 pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check> {
     let mut checks = vec![instances(status), callers(status)];
+    checks.extend(not_ready(status));
     let unsupported = status.unsupported.iter();
     checks.extend(unsupported.map(|setting| {
         let message = format!(
@@ -70,6 +74,31 @@ pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check>
     checks.extend((status.callers > 0).then(|| reports(status, metrics)));
     checks.extend(of_metrics(metrics));
     checks
+}
+
+/// Whether each link that the service allows has instances to which its calls could go.
+pub(super) fn links(status: &DescribeResponse, sources: &ListSourcesResponse) -> Vec<Check> {
+    let allowed = sources.allowed.iter().filter(|allowed| {
+        allowed.service == status.service && allowed.source.starts_with(link::PREFIX)
+    });
+    let checks = allowed.map(
+        |AllowedNamespace {
+             source, service, ..
+         }| {
+            let group = status.groups.iter().find(|group| &group.name == source);
+            match group.map_or(0, |group| group.ready) {
+                0 => Check::failed(
+                    "failover",
+                    format!(
+                        "{source} has no ready instance of {service}, so no call could go there"
+                    ),
+                    "See that `trimtab link` runs and names this service, and read its log",
+                ),
+                ready => Check::passed("failover", format!("ready instances of {source}: {ready}")),
+            }
+        },
+    );
+    checks.collect()
 }
 
 pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {
@@ -123,9 +152,27 @@ fn instances(status: &DescribeResponse) -> Check {
     }
 }
 
+/// The first instance that says why it is not ready, such as one with a wrong port.
+fn not_ready(status: &DescribeResponse) -> Option<Check> {
+    status.instances.iter().find_map(|detail| {
+        let (instance, reason) = (detail.instance.as_ref()?, &detail.not_ready_reason);
+        (instance.status() == InstanceStatus::Starting && !reason.is_empty()).then(|| {
+            let message = format!(
+                "{} of {} is not ready: {reason}",
+                instance.id, instance.group
+            );
+            Check::warning("instances", message, "")
+        })
+    })
+}
+
 fn callers(status: &DescribeResponse) -> Check {
     let service = &status.service;
-    if status.callers == 0 {
+    let links = status
+        .third_party_callers
+        .iter()
+        .filter(|caller| caller.kind == link::CALLER_KIND);
+    if status.callers as usize <= links.count() {
         let advice = "Weights move only the calls of connected callers. Connect them by the client crate, xDS, Envoy, Eureka or DNS";
         return Check::failed(
             "callers",
@@ -244,10 +291,10 @@ fn of_metrics(metrics: &Metrics) -> Vec<Check> {
         .metrics
         .iter()
         .partition(|metric| !metric.found.is_empty());
-    let has = Vec::from_iter(
-        has.iter()
-            .map(|metric| format!("{} ({})", metric.name, metric.found)),
-    );
+    let has = Vec::from_iter(has.iter().map(|metric| match metric.advice.as_str() {
+        "" => format!("{} ({})", metric.name, metric.found),
+        more => format!("{} ({}: {more})", metric.name, metric.found),
+    }));
     let read = format!(
         "instance {} has at {}: {}",
         found.instance_id,

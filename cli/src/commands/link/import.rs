@@ -8,20 +8,22 @@ use tracing::{info, warn};
 use trimtab_admin::AdminClient;
 use trimtab_admin::watch::WatchEvent;
 use trimtab_client::Error;
-use trimtab_proto::v1::{GroupState, Instance, InstanceStatus, SourceInstance, View};
+use trimtab_proto::v1::{Group, GroupState, Instance, InstanceStatus, SourceInstance, View};
 use trimtab_proto::{link, metrics_endpoint, pod_metadata};
 use trimtab_registry::name::ID_BYTES_MAX;
 
-use super::{Link, Set};
+use super::{Link, RETRY_AFTER, Set};
 use crate::actor;
 
 /// The other registry counts as unreachable after this time.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-
 /// A registry that has lost its data knows no service until the instances have registered again.
 const ABSENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A local caller that hangs must not delay the next import for long. Within this time, another
+/// copy of the link can still take over.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// This metadata is about the machines and the workloads of the other region.
 const NOT_IMPORTED: [&str; 4] = [
@@ -74,60 +76,48 @@ async fn watch(
             },
         };
         is_absent = false;
-        // A change that leaves the set as it was is confirmed at once. Such are all the changes
-        // that a link in the opposite direction makes, so two links never wait for each other.
-        if link.set_instances(service, &set) {
-            info!(
-                service,
-                instances = set.len(),
-                "the instances in the other region have changed"
-            );
-            let _ = timeout(
-                link::CONFIRMS_WITHIN,
-                until_followed(link, service, &set, here),
-            )
-            .await;
+        // A change that removes no instance is confirmed at once. Such are all the changes that a
+        // link in the opposite direction makes, so two links never wait for each other.
+        let removed = link.set_instances(service, &set);
+        if !removed.is_empty() {
+            let _ = timeout(FOLLOW_TIMEOUT, until_unused(link, service, &removed, here)).await;
         }
         watch.confirm();
     }
 }
 
-/// Waits until no local caller uses an instance that has left the set.
-async fn until_followed(
+/// Waits until no local caller uses the `removed` instances. It asks the local registry, because
+/// another copy of the link may be the one that writes.
+async fn until_unused(
     link: &Link,
     service: &str,
-    set: &Set,
+    removed: &[Instance],
     here: &AdminClient,
 ) -> Result<(), Error> {
-    let view = here.resolve(service, false).await?.view;
-    let takes_calls = |name: &str| {
-        let mut groups = view.groups.iter();
-        groups.any(|group| {
-            group.name == name
-                && !matches!(group.state(), GroupState::Remote | GroupState::RolledBack)
-        })
-    };
-    if view
-        .instances
-        .iter()
-        .any(|instance| instance.status() == InstanceStatus::Ready && takes_calls(&instance.group))
-    {
-        return Ok(());
-    }
-    let revision_of_set = |written: &super::Written| {
-        written
-            .sets
-            .get(service)
-            .filter(|(own, _)| Arc::ptr_eq(own, set))
-            .map(|(_, revision)| *revision)
-    };
-    let mut written = link.written.subscribe();
-    let written = written
-        .wait_for(|written| written.is_standby || revision_of_set(written).is_some())
-        .await;
-    // The other copy waits for the callers, if this one does not write.
-    let Some(revision) = written.ok().and_then(|written| revision_of_set(&written)) else {
-        return Ok(());
+    let mut watch = here.watch(service, &link.name);
+    let revision = loop {
+        let view = match watch.next().await? {
+            WatchEvent::View(view) => view.view,
+            WatchEvent::Absent { .. } => return Ok(()),
+            WatchEvent::Staleness { .. } => continue,
+        };
+        let is_local =
+            |group: &&Group| !matches!(group.state(), GroupState::Remote | GroupState::RolledBack);
+        if view
+            .groups
+            .iter()
+            .filter(is_local)
+            .any(|group| ready(&view, &group.name).next().is_some())
+        {
+            return Ok(());
+        }
+        if !view
+            .instances
+            .iter()
+            .any(|instance| removed.iter().any(|other| is_same(instance, other)))
+        {
+            break view.revision;
+        }
     };
     let mut acks = here.acks(&[service.to_owned()], revision);
     while let Some(answer) = acks.next().await? {
@@ -143,16 +133,27 @@ async fn until_followed(
     Ok(())
 }
 
-/// The ready instances of the group that got weight first, which during a rollout is the control. A
-/// remote group never has weight, so what the other region has imported is never imported again.
+fn ready<'a>(view: &'a View, group: &'a str) -> impl Iterator<Item = &'a Instance> {
+    let instances = view.instances.iter();
+    instances.filter(move |instance| {
+        instance.group == group && instance.status() == InstanceStatus::Ready
+    })
+}
+
+fn is_same(one: &Instance, other: &Instance) -> bool {
+    (&one.id, &one.address) == (&other.id, &other.address)
+}
+
+/// The ready instances of the oldest group that has weight and such instances. During a rollout,
+/// that is the control. A remote group never has weight, so what the other region has imported is
+/// never imported again.
 fn importable(link: &str, view: &View) -> Set {
-    let group = view
+    let mut oldest_first = view
         .route
-        .as_ref()
-        .and_then(|route| route.bucket_order.last());
-    let ready = view.instances.iter().filter(|instance| {
-        Some(&instance.group) == group && instance.status() == InstanceStatus::Ready
-    });
+        .iter()
+        .flat_map(|route| route.bucket_order.iter().rev());
+    let group = oldest_first.find(|group| ready(view, group).next().is_some());
+    let ready = group.into_iter().flat_map(|group| ready(view, group));
     let imported = ready.map(|instance| {
         // Both regions can have an instance with one id. An id can also be an address.
         let id = instance.id.replace([':', '[', ']'], "-");
@@ -184,17 +185,28 @@ impl Link {
             .is_some_and(|set| !set.is_empty())
     }
 
-    /// Returns whether the set differs from the last one.
-    fn set_instances(&self, service: &str, set: &Set) -> bool {
+    /// Returns the instances of the last set that this one lacks.
+    fn set_instances(&self, service: &str, set: &Set) -> Vec<Instance> {
         self.set_problem(service, None);
+        let mut before = None;
         self.wanted
             .send_if_modified(|all| match all.get_mut(service) {
                 Some(wanted) if wanted.instances.as_ref() != Some(set) => {
-                    wanted.instances = Some(Arc::clone(set));
+                    before = wanted.instances.replace(Arc::clone(set));
                     true
                 }
                 _ => false,
-            })
+            });
+        let stays = |old: &Instance| {
+            set.iter()
+                .flat_map(|new| &new.instance)
+                .any(|new| is_same(old, new))
+        };
+        let before = before
+            .iter()
+            .flat_map(|set| set.iter())
+            .flat_map(|old| &old.instance);
+        before.filter(|old| !stays(old)).cloned().collect()
     }
 
     fn set_problem(&self, service: &str, problem: Option<String>) {

@@ -19,7 +19,7 @@ use trimtab_proto::v1::{
     ServiceInstances, SourceServices, SyncHeartbeat, SyncOpen, SyncRequest, SyncResponse,
 };
 
-use super::{Link, Wanted, Written};
+use super::{Link, Set, Wanted};
 use crate::actor;
 use crate::args::GlobalArgs;
 use crate::error::CliError;
@@ -66,7 +66,6 @@ pub(super) async fn keep_writing(
                 error.to_string()
             }
         };
-        link.written.send_replace(Written::default());
         if last_error != error {
             warn!(
                 error,
@@ -107,26 +106,22 @@ impl Stream {
         let (mut changes, mut repeat_at) = (link.wanted.subscribe(), Instant::now());
         // The last result of each service that was logged.
         let mut logged = BTreeMap::new();
+        let mut written = BTreeMap::<String, Set>::new();
         loop {
             let wanted = changes.borrow_and_update().clone();
             let heartbeat = heartbeat(&wanted);
             let is_current = heartbeat.problem.is_empty();
             let state = self.ask(Request::Heartbeat(heartbeat)).await?;
             let is_active = matches!(state, Response::State(state) if state.active);
-            link.written
-                .send_modify(|written| written.is_standby = !is_active);
             if is_active && is_current {
                 let repeats = Instant::now() >= repeat_at;
                 for (service, set) in wanted
                     .iter()
                     .filter_map(|(service, wanted)| Some((service, wanted.instances.as_ref()?)))
                 {
-                    let is_written = link
-                        .written
-                        .borrow()
-                        .sets
+                    let is_written = written
                         .get(service)
-                        .is_some_and(|(own, _)| Arc::ptr_eq(own, set));
+                        .is_some_and(|own| Arc::ptr_eq(own, set));
                     if is_written && !repeats {
                         continue;
                     }
@@ -152,14 +147,14 @@ impl Stream {
                             (_, Some(reason)) => {
                                 warn!(service, reason, "the local registry refuses instances")
                             }
+                            (0, None) => warn!(
+                                service,
+                                "the other region has no ready instance, so no failover is possible"
+                            ),
                             (instances, None) => info!(service, instances, "imported"),
                         }
                     }
-                    link.written.send_modify(|written| {
-                        written
-                            .sets
-                            .insert(service.clone(), (Arc::clone(set), result.revision));
-                    });
+                    written.insert(service.clone(), Arc::clone(set));
                 }
                 if repeats {
                     // This removes the services that the link has imported before its restart.

@@ -196,13 +196,13 @@ mod tests {
             plain(services, false),
             "\
 alarm: replica 3 does not answer
-SERVICE  ROUTE               READY   CALLS  ERRORS      CALLERS
-zebra    v41 99%, v42 1%       0/0  10,000   0.50%  1,203/1,204
+SERVICE  ROUTE               READY    CALLS  ERRORS  LATENCY      CALLERS
+zebra    v41 99%, v42 1%       0/0  1,000/s   0.50%        -  1,203/1,204
   alarm: all calls fail
-pay      v41 99%, v42 1%     12/12  10,000   0.50%  1,203/1,204
+pay      v41 99%, v42 1%     12/12  1,000/s   0.50%        -  1,203/1,204
   alarm: v44 fails
-web      v41 99%, v42 1%     12/12  10,000   0.50%  1,203/1,204
-cart     v41 99%, v42 1%  gone 3 h  10,000   0.50%          0/0
+web      v41 99%, v42 1%     12/12  1,000/s   0.50%        -  1,203/1,204
+cart     v41 99%, v42 1%  gone 3 h  1,000/s   0.50%        -          0/0
 note: services whose route names a group without a ready instance: zebra. To see
       which groups can replace them: trimtab reroute --dry-run
 "

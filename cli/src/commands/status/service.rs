@@ -395,9 +395,9 @@ catalog: v41 99%, v42 1%, revision 8815, route set by revision 8812
 1,203 of 1,204 callers use this route; observed over 10.0 s
 alarm: v42 fails
 GROUP  STATE   READY  INTENDED  OBSERVED  CALLS  ERRORS    P50    P99
-v41    active    4/4       99%       99%  9,900   0.00%  0.9ms  7.8ms
-v42    active    4/4        1%        1%    100  50.00%  0.9ms  7.8ms
-v43    dark      4/4        0%         -      0       -      -      -
+v41    active    4/4       99%       99%  990/s   0.00%  0.9ms  7.8ms
+v42    active    4/4        1%        1%   10/s  50.00%  0.9ms  7.8ms
+v43    dark      4/4        0%         -      -       -      -      -
 "
         );
     }

@@ -37,11 +37,13 @@ pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
         (COUNTER, "10"),
     ];
     assert_found(&stage, counts);
+    // It ends with an error, because the service has no caller yet.
     let screen = stage
         .registry
-        .print(&["check", SERVICE, "--instance", "v1"]);
+        .run(&["check", SERVICE, "--instance", "v1"])
+        .stdout;
     assert!(
-        screen.contains("/orders/{id}") && !screen.contains("not judged"),
+        screen.contains("/orders/{id}") && !screen.contains("not found"),
         "{screen}"
     );
 
@@ -119,7 +121,7 @@ fn start_shop(
 fn assert_found<const N: usize>(stage: &Stage, expected: [(&str, &str); N]) {
     let expected = BTreeMap::from(expected.map(|(name, value)| (name, Value::from(value))));
     assert_becomes("the metrics of v1", &expected, || {
-        let inspect = ["rollout", "metrics", SERVICE, "v1"];
+        let inspect = ["check", SERVICE, "--instance", "v1"];
         let counter = format!("must-not-rise={COUNTER}");
         let flags = ["--counter", &counter, "--output=json", "--timeout=1m"];
         let printed = stage.registry.run(&[inspect, flags].concat()).stdout;

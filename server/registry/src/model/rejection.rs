@@ -129,7 +129,7 @@ pub enum Rejection {
 
     /// The change would leave the service without a ready instance.
     #[error(
-        "without {what}, service {service} has no ready instance, and all its calls fail. Start other instances first"
+        "without {what}, service {service} has no ready instance, and all its calls fail unless they can go to another region. Start other instances first"
     )]
     LastReady {
         /// The service.

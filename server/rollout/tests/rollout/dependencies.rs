@@ -64,6 +64,10 @@ fn in_a_cycle_only_the_newer_change_is_a_cause() {
     assert_eq!(cause_of("a", &[], &cycle), None);
     assert_names(cause_of("a", &["a", "b"], &cycle), "b");
     assert_eq!(cause_of("b", &["a", "b"], &cycle), None);
+    // From outside, the search ends where it enters the cycle.
+    let edges = [("web", "a", 7), cycle[0], cycle[1]];
+    assert_names(cause_of("web", &[], &edges), "a");
+    assert_names(cause_of("web", &["a", "b"], &edges), "b");
 }
 
 #[test]
@@ -78,6 +82,7 @@ fn nothing_is_named_without_evidence() {
     assert_eq!(cause_of("web", &["db"], &[("", "db", 9)]), None);
     // These failures are too few to explain those of the service.
     assert_eq!(cause_of("web", &["db"], &[("web", "db", 1)]), None);
+    assert_eq!(cause_of("web", &["db"], &[("web", "db", 2)]), None);
 }
 
 /// A rollout in its bake, whose two releases then fail 70% of their calls.
@@ -116,8 +121,8 @@ fn rollout_waits_in_place_for_a_dependency_that_has_changed_and_then_ships() {
     );
     world.shared_failures = |_| 0.0;
     world.run_to_next_stage();
-    assert_eq!(world.stage(), "progressing at 9000");
-    assert_eq!(world.answer(), "done at 10000");
+    assert_eq!(world.stage(), "progressing at 9000", "{}", world.message());
+    assert_eq!(world.answer(), "done at 9000");
 }
 
 #[test]

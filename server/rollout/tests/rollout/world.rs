@@ -1,11 +1,11 @@
 //! A controller with two replicas, whose callers make calls at exact rates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use trimtab_load::dependencies::{Calls, Dependencies, Source};
 use trimtab_load::history::History;
-use trimtab_load::load::Load;
+use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
@@ -77,6 +77,8 @@ struct Totals {
     in_flight_millis: f64,
     latency_micros: f64,
     buckets: Vec<f64>,
+    /// The totals at the start of each second of the window, the oldest first.
+    window: VecDeque<CallTotals>,
 }
 
 pub(crate) struct World {
@@ -262,6 +264,10 @@ impl World {
 
     /// The control takes the calls that do not reach the canary.
     fn call(&mut self) {
+        self.replicas[1]
+            .totals
+            .values_mut()
+            .for_each(Totals::begin_second);
         for service in self.log.registry.services() {
             let name = service.name().as_str();
             let share = f64::from(service.weight(&"v2".parse().unwrap())) / 10_000.0;
@@ -296,6 +302,26 @@ impl World {
 }
 
 impl Totals {
+    fn message(&self) -> CallTotals {
+        CallTotals {
+            calls: self.calls as u64,
+            errors: self.errors as u64,
+            client_errors: self.client_errors as u64,
+            unreachable: self.unreachable as u64,
+            in_flight_millis: self.in_flight_millis as u64,
+            latency_buckets: self.buckets.iter().map(|count| *count as u64).collect(),
+            latency_micros: self.latency_micros as u64,
+            ..CallTotals::default()
+        }
+    }
+
+    fn begin_second(&mut self) {
+        self.window.push_back(self.message());
+        if self.window.len() as u64 > LOAD_WINDOW.as_secs() {
+            self.window.pop_front();
+        }
+    }
+
     /// Only the timed calls, as one method.
     fn methods(&self) -> Vec<MethodCalls> {
         let calls = self.buckets.iter().sum::<f64>() as u64;
@@ -384,16 +410,8 @@ impl Replica {
                 by_weight: vec![LoadTotals {
                     group: (*group).to_owned(),
                     instance_id: instance.clone(),
-                    totals: Some(CallTotals {
-                        calls: totals.calls as u64,
-                        errors: totals.errors as u64,
-                        client_errors: totals.client_errors as u64,
-                        unreachable: totals.unreachable as u64,
-                        in_flight_millis: totals.in_flight_millis as u64,
-                        latency_buckets: totals.buckets.iter().map(|count| *count as u64).collect(),
-                        latency_micros: totals.latency_micros as u64,
-                        ..CallTotals::default()
-                    }),
+                    totals: Some(totals.message()),
+                    before_window: totals.window.front().cloned(),
                     methods: totals.methods(),
                     ..LoadTotals::default()
                 }],

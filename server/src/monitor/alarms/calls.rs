@@ -98,11 +98,11 @@ impl<'a> Calls<'a> {
                     rate.calls,
                     lower.percent(),
                 );
+                // Such a group has an alarm of its own.
+                if load.unreachable > 0 && !self.has_ready_instance(group) {
+                    return None;
+                }
                 if diagnosis.fault == Fault::Failure && load.unreachable > 0 {
-                    // Such a group has an alarm of its own.
-                    if !self.has_ready_instance(group) {
-                        return None;
-                    }
                     message += &format!("; {} found it unreachable", load.unreachable);
                 }
                 let table = self.tables.get(&Some(group.clone()));

@@ -110,8 +110,28 @@ pub(super) fn of_alarms(tracker: &mut AlarmTracker, status: &RegistryStatus) -> 
         });
     let changes = tracker.update(status.at_ms, alarms).into_iter();
     changes
-        .map(|(change, alarm)| of_alarm(change, &alarm, status.at_ms))
+        .map(|(change, alarm)| of_alarm(change, &with_advice(alarm, status), status.at_ms))
         .collect()
+}
+
+/// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send that
+/// one, so its advice is added here.
+fn with_advice(mut alarm: Alarm, status: &RegistryStatus) -> Alarm {
+    let mut all = status.services.iter().flat_map(|service| &service.alarms);
+    if alarm.kind() == AlarmKind::CallsFail
+        && alarm.action.is_none()
+        && let Some(other) = all.find(|other| {
+            let explains = matches!(
+                other.kind(),
+                AlarmKind::ReleaseFails | AlarmKind::InstanceFails
+            );
+            explains && other.service == alarm.service && other.action.is_some()
+        })
+    {
+        alarm.message = format!("{}. {}", alarm.message, other.message);
+        (alarm.advice, alarm.action) = (other.advice.clone(), other.action.clone());
+    }
+    alarm
 }
 
 fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
