@@ -49,10 +49,8 @@ const CATALOG: &str = "catalog";
 const PAUSE: Duration = Duration::from_secs(5);
 const PAUSE_FAST: Duration = Duration::from_secs(1);
 
-/// The number of calls a second.
-const RATE: u32 = 300;
-/// Low, because the machine is also used for other work.
-const RATE_STAY: u32 = 200;
+/// The calls a second. Each passes three services, and a debug build must manage that on one core.
+const RATE: u32 = 120;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -65,9 +63,9 @@ pub(crate) struct DemoArgs {
     #[arg(long, conflicts_with = "fast")]
     stay: bool,
 
-    /// Calls per second of all callers [default: 300, with --stay 200]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(4..=100_000))]
-    calls_per_second: Option<u32>,
+    /// Calls per second of all callers
+    #[arg(long, value_name = "N", default_value_t = RATE, value_parser = clap::value_parser!(u32).range(4..=100_000))]
+    calls_per_second: u32,
 
     #[command(subcommand)]
     part: Option<Part>,
@@ -129,9 +127,8 @@ impl DemoArgs {
         processes: &mut Processes,
         output: Output,
     ) -> Result<Option<Report>, CliError> {
-        let rate = |default| self.calls_per_second.unwrap_or(default);
         if self.stay {
-            playground::stay(rate(RATE_STAY), processes, output).await?;
+            playground::stay(self.calls_per_second, processes, output).await?;
             return Ok(None);
         }
         let calls = ClientCalls::default();
@@ -143,6 +140,6 @@ impl DemoArgs {
             calls,
             pause,
         };
-        story.tell(rate(RATE)).await.map(Some)
+        story.tell(self.calls_per_second).await.map(Some)
     }
 }

@@ -23,6 +23,9 @@ use crate::output::rollout::{has_ended, share};
 /// The time limit for one thing to happen. The machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The bake needs 600 calls to the new release as a proof.
+const BAKE: Duration = Duration::from_secs(15);
+
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What has happened in the demo.
@@ -44,7 +47,7 @@ pub(super) struct Story<'a> {
     pub(super) processes: &'a mut Processes,
     pub(super) screen: &'a Screen,
     pub(super) calls: ClientCalls,
-    /// The time that a reader gets after each chapter. It also sets the length of the rollouts.
+    /// The time that a reader gets after each chapter. It is also the length of a step.
     pub(super) pause: Duration,
 }
 
@@ -179,7 +182,7 @@ impl Story<'_> {
             plan: Plan {
                 steps_basis_points: vec![WHOLE / 10, WHOLE / 4, WHOLE / 2],
                 step_time: Some(self.pause),
-                bake: Some(self.pause * 3),
+                bake: Some(BAKE),
                 // All processes compete for the cores of one machine, and these signals compare
                 // latencies.
                 ignore: ["latency", "open-calls", "service"]
@@ -275,5 +278,5 @@ async fn until<T>(
     }
     let message =
         format!("the demo has waited {TIMEOUT:.0?} for {what}. This machine may be too busy");
-    Err(CliError::new(ExitCode::Failed, message).hint("trimtab demo --calls-per-second 100"))
+    Err(CliError::new(ExitCode::Failed, message).hint("trimtab demo --calls-per-second 60"))
 }
