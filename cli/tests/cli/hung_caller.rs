@@ -76,7 +76,10 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     let hung = caller(&registry, "web-1");
     let _well = caller(&registry, "web-2");
     let hung_xds = hung_xds_client(registry.port(1, "xds"), "edge-9");
-    registry.until(&["status", "catalog"], |status| status["callers"] == 3);
+    // The xDS client never confirms. A caller is counted before its first ack, so wait for that.
+    registry.until(&["status", "catalog"], |status| {
+        status["callers"] == 3 && status["callers_confirmed"] == 2
+    });
 
     hung.signal(Signal::STOP);
     let switch = ["switch", "catalog", "v42", "--wait", "--timeout", HANGS_FOR];
