@@ -15,7 +15,7 @@ use crate::callers::lost_callers::{Answer, LostCallers};
 use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
-use crate::raft::transport::heartbeat::{HEARTBEAT_INTERVAL, Reach};
+use crate::raft::transport::heartbeat::{HEARTBEAT_INTERVAL, PeerState, Reach};
 use crate::tasks::ticks;
 
 #[derive(Debug)]
@@ -54,9 +54,17 @@ impl Poller {
     /// Runs until it is cancelled. After a restore, callers cannot connect before `settles_at`.
     pub async fn run(self: Arc<Poller>, settles_at: Option<Instant>) {
         let (mut ticks, mut parsed) = (ticks(HEARTBEAT_INTERVAL), ParsedCounts::new());
+        let mut table = self.peers.table();
         loop {
             ticks.tick().await;
-            let Some((answers, mut quorum)) = self.answers(&mut parsed) else {
+            // A caller of a replica that dies can be here a moment later. It would count twice
+            // beside an older answer of that replica, so all answers must be newer than these
+            // counts.
+            let (counted_at, (_, counts)) = (Instant::now(), self.callers.counts());
+            let is_old =
+                |peer: &PeerState| peer.reach == Reach::Answered && peer.answered_at < counted_at;
+            drop(table.wait_for(|table| !table.values().any(is_old)).await);
+            let Some((answers, mut quorum)) = self.answers(counts, &mut parsed) else {
                 continue;
             };
             if settles_at.is_some_and(|at| Instant::now() < at) {
@@ -68,10 +76,14 @@ impl Poller {
 
     /// The state of all members, and the quorum that they know. `None` while the first heartbeat to
     /// a member is on its way.
-    fn answers(&self, parsed: &mut ParsedCounts) -> Option<(BTreeMap<u64, Answer>, BTreeSet<u64>)> {
+    fn answers(
+        &self,
+        counts: CallerCounts,
+        parsed: &mut ParsedCounts,
+    ) -> Option<(BTreeMap<u64, Answer>, BTreeSet<u64>)> {
         let (table, others) = (self.peers.table().borrow().clone(), self.peers.ids());
         parsed.retain(|id, _| others.contains(id));
-        let (run, (_, counts)) = (self.run, self.callers.counts());
+        let run = self.run;
         let mut answers = BTreeMap::from([(self.peers.own().id, Answer::Running { run, counts })]);
         let mut quorum = BTreeSet::from_iter(self.quorum());
         for id in others {
