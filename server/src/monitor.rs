@@ -1,6 +1,6 @@
 //! What operators see: the status of services and replicas, alarms, the timeline, and the webhook.
 //!
-//! [`Monitor`] has one method for each request that only reads. It knows no protocol.
+//! `Monitor` has one method for each request that only reads. It knows no protocol.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! What operators change, with the guards of each change, and the loop that runs rollouts.
 //!
-//! [`Operations`] has one method for each request. A handler decodes the request, calls the method
+//! `Operations` has one method for each request. A handler decodes the request, calls the method
 //! and encodes the response. So all protocols and the rollouts pass the same guards.
 
 use std::sync::Arc;

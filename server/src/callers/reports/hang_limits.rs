@@ -4,7 +4,7 @@
 //! The group with most answers is the baseline, so a canary cannot set its own limit. The client
 //! crate decides that by itself, with similar rules.
 //!
-//! An Envoy reports a waiting call at each of [`WAITS_SECONDS`], and each report can reach another
+//! An Envoy reports a waiting call at each of `WAITS_SECONDS`, and each report can reach another
 //! replica. The call counts once only if all replicas use the same limit. So they exchange the
 //! limits that they have learned, and each one uses the highest.
 

@@ -133,13 +133,13 @@ impl KeepaliveStreams {
         })
     }
 
-    /// Changes when [`KeepaliveStreams::retiring`] or [`KeepaliveStreams::reused`] may have new
-    /// leases, and when [`KeepaliveStreams::drained`] changes.
+    /// Changes when [`KeepaliveStreams::retiring`] or [`KeepaliveStreams::with_reused_address`] may
+    /// have new leases, and when [`KeepaliveStreams::drained`] changes.
     pub fn notices(&self) -> watch::Receiver<u64> {
         self.notices.subscribe()
     }
 
-    /// As [`LessorTask::reused`].
+    /// As [`LessorTask::with_reused_address`].
     pub fn with_reused_address<'a>(
         &self,
         leases: impl Iterator<Item = &'a LeaseKey>,
