@@ -356,8 +356,9 @@ impl Analysis {
         results.sort_by_key(|(_, assessment)| {
             Reverse(assessment.classification.max(Classification::NotJudged))
         });
-        let mut wrong_responses = 0.0;
+        let (mut wrong_responses, mut control_loss) = (0.0, None);
         for (name, assessment) in results {
+            control_loss = control_loss.or(assessment.control_loss);
             if assessment.classification == Classification::WorseCount {
                 wrong_responses += assessment.wrong_responses;
             }
@@ -381,7 +382,9 @@ impl Analysis {
         }
         // A slow answer is better than an error.
         let fails = findings.find(Classification::WorseCount).is_some();
-        let problem = self.health.worse_control(context, fails, wrong_responses);
+        let problem = self
+            .health
+            .worse_control(context, fails, wrong_responses, control_loss);
         self.verdict.control_problem = problem.clone().unwrap_or_default();
         findings.worse_control = problem.map(|problem| Finding::new(Cause::ControlWorse, problem));
         findings.only_side_beyond = self.health.only_side_beyond(context);

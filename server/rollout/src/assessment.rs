@@ -49,6 +49,15 @@ pub(crate) struct Assessment {
     pub(crate) must_store: bool,
     /// The part of the canary's calls that got a wrong response without an error.
     pub(crate) wrong_responses: f64,
+    pub(crate) control_loss: Option<ControlLoss>,
+}
+
+/// The responses of the control have lost a trait, so they may be errors with the status 200.
+#[derive(Clone, Debug)]
+pub(crate) struct ControlLoss {
+    /// The part of the control's calls that get such a response.
+    pub(crate) part: f64,
+    pub(crate) message: String,
 }
 
 /// The answer of a signal, in the detail that the table of moves needs. A later one is more urgent.

@@ -15,8 +15,9 @@ const LOST_MAX: usize = 8;
 /// The control must have had so many samples before anything is compared.
 const SAMPLES_MIN: u32 = 5;
 
-/// The shares of traits are averages over about so many samples.
-const SAMPLES_REMEMBERED: u32 = 32;
+/// Only so many samples of the control are learned. If the control breaks later, its errors must
+/// not become the usual responses, because a healthy canary would lack their traits.
+const SAMPLES_LEARNED: u32 = 32;
 
 /// A trait is usual if this share of the control's samples has it.
 const USUAL: f64 = 0.9;
@@ -123,20 +124,23 @@ impl Kind {
 
     /// A name that most samples lack is forgotten. So names that are data take no room for long.
     fn learn(&mut self, traits: &Traits) {
-        for (samples, counts) in self.samples.iter_mut().zip([true, traits.was_read]) {
-            *samples = SAMPLES_REMEMBERED.min(*samples + u32::from(counts));
+        // The bodies are counted apart, because only some callers ask for compression.
+        let [headers, bodies] = self.samples.map(|samples| samples < SAMPLES_LEARNED);
+        let learns = [headers, bodies && traits.was_read];
+        for (samples, learns) in self.samples.iter_mut().zip(learns) {
+            *samples += u32::from(learns);
         }
+        let learns = |name: &str| learns[usize::from(is_of_body(name))];
         let weight = |name: &str| 1.0 / f64::from(self.samples[usize::from(is_of_body(name))]);
         self.shares.retain(|name, share| {
-            // Some callers ask for compression, and others do not.
-            if is_of_body(name) && !traits.was_read {
+            if !learns(name) {
                 return true;
             }
             let has = traits.names.contains(name);
             *share += weight(name) * (f64::from(has) - *share);
             has || *share >= 0.5
         });
-        for name in &traits.names {
+        for name in traits.names.iter().filter(|name| learns(name)) {
             if self.shares.len() < NAMES_MAX && !self.shares.contains_key(name) {
                 self.shares.insert(name.clone(), weight(name));
             }

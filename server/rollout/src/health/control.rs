@@ -4,9 +4,9 @@ use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
 
 use super::Health;
-use crate::assessment::{Context, format_value, percent};
+use crate::assessment::{Context, ControlLoss, format_value, percent};
 use crate::sides::{Side, Sides};
-use crate::statistics::tally::Breakdown;
+use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::MINUTE;
 
 /// The control's calls without a success, against those of the canary.
@@ -20,13 +20,21 @@ impl Health {
     /// Says in what the control is worse than the canary. A slow answer is better than an error, so
     /// its latency does not count if the `canary_fails`. The canary's `wrong_responses` may be
     /// errors with the status 200, so a few errors of the control do not count against more of
-    /// them.
+    /// them. In the same way, the control's `loss` of a trait counts only if it harms more calls
+    /// than the canary does.
     pub(crate) fn worse_control(
         &self,
         context: &Context<'_>,
         canary_fails: bool,
         wrong_responses: f64,
+        loss: Option<ControlLoss>,
     ) -> Option<String> {
+        let minute = self.window.last(MINUTE);
+        let of_canary: Tally = minute.map(|period| period.unsuccessful.canary.all).sum();
+        let harmed = of_canary.mean().unwrap_or(0.0) + wrong_responses;
+        if let Some(loss) = loss.filter(|loss| loss.part > CONTROL_FAULTS.above(harmed)) {
+            return Some(loss.message);
+        }
         match self.state.control_problem.as_str() {
             "" => self.slow_control(context).filter(|_| !canary_fails),
             _ if self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_TRAITS_MAX) => None,

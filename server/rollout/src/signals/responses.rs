@@ -12,17 +12,19 @@ use prost::Message;
 use trimtab_load::methods::METHODS_MAX;
 use trimtab_load::samples::{Sampled, Samples};
 use trimtab_load::table::{Row, Sums};
+use trimtab_load::threshold::Threshold;
 use trimtab_proto::calls::Status;
 use trimtab_proto::calls::method::OTHER;
 
 use super::count::Count;
 use super::{Comparison, EVIDENCE_THRESHOLD};
-use crate::assessment::{Assessment, Classification, Context};
+use crate::assessment::{Assessment, Classification, Context, ControlLoss};
 use crate::interval::{Interval, Sample};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally, instance_part};
+use crate::step::MINUTE;
 
 /// The most pairs of a method and a status, and the most traits of each, that are compared.
 const KINDS_MAX: usize = 5 * METHODS_MAX;
@@ -33,6 +35,13 @@ const PENDING_MAX: usize = 256;
 
 /// A checkpoint is stored often, so it has only so many traits, and so many parts of each.
 const STORED_MAX: usize = 3;
+
+/// The control has lost a trait if it lacks it so much more often than the canary. The margin is
+/// wide, because a healthy control may lack a usual trait that the canary always sends.
+const LOST_BY_CONTROL: Threshold = Threshold::new(1.5, 0.25);
+
+/// A sum that is multiplied by this in each interval remembers about a minute.
+const RECENT: f64 = 1.0 - 1.0 / MINUTE as f64;
 
 #[derive(Debug)]
 pub(super) struct Responses {
@@ -50,9 +59,15 @@ pub(super) struct Responses {
 struct Kind {
     /// Samples wait here until both releases have one.
     pending: Sides<Samples>,
-    /// The count of a trait that no sample has lacked. Each other count begins as a copy of it.
+    /// The counts of a header and of a field that no sample has lacked. Each other count begins as
+    /// a copy of one of them.
     never_lost: Count,
+    never_lost_field: Count,
     traits: BTreeMap<String, Count>,
+    /// The recent samples that lack each trait.
+    recent: BTreeMap<String, Sides<Tally>>,
+    /// The recent part of this method in the control's calls.
+    part_of_calls: Tally,
 }
 
 /// What was seen of the canary in this step.
@@ -100,7 +115,10 @@ struct Trait<'a> {
 impl Comparison for Responses {
     fn begin_step(&mut self) {
         for kind in self.kinds.values_mut() {
-            let counts = kind.traits.values_mut().chain([&mut kind.never_lost]);
+            let counts = kind
+                .traits
+                .values_mut()
+                .chain([&mut kind.never_lost, &mut kind.never_lost_field]);
             counts.for_each(Count::begin_step);
             kind.pending = Sides::default();
         }
@@ -128,6 +146,7 @@ impl Comparison for Responses {
             evidence,
             must_store: evidence > before.max(0.5),
             wrong_responses: self.step.wrong.mean().unwrap_or(0.0),
+            control_loss: self.control_loss(context),
             ..assessment
         }
     }
@@ -186,10 +205,14 @@ impl Responses {
                 kind.pending[side].add(sampled, responses);
             }
         }
-        for kind in self.kinds.values_mut() {
+        let control = &interval.sides.control;
+        for ((method, _), kind) in &mut self.kinds {
             kind.compare_pending(&self.settings);
+            let of_method: Sums = control.table.of(method).iter().sum();
+            let part = Tally::new(of_method.calls as f64, control.load.calls as f64);
+            kind.part_of_calls = kind.part_of_calls * RECENT + part;
         }
-        let lacking = count(&of_canary, |sampled| !sampled.lost.is_empty());
+        let lacking = count(of_canary.rows(), |sampled| !sampled.lost.is_empty());
         self.outliers.add(&lacking, 0.0, &context.ready.canary);
         self.step.add(&of_canary, &interval.sides.canary);
         let called = interval.sides.canary.table.methods();
@@ -204,6 +227,26 @@ impl Responses {
                 *self.methods.entry(name.to_owned()).or_default() |= has_sample;
             }
         }
+    }
+
+    /// Finds the methods in which the control has lost a trait that the canary still has.
+    fn control_loss(&self, context: &Context<'_>) -> Option<ControlLoss> {
+        let mut loss = None;
+        for ((method, _), kind) in &self.kinds {
+            let lost = kind.recent.iter().find(|(_, lacking)| {
+                let Sides { canary, control } = lacking.map(Tally::to_rate);
+                control.is_worse(canary, LOST_BY_CONTROL)
+            });
+            if let Some((name, lacking)) = lost {
+                let loss = loss.get_or_insert_with(|| ControlLoss {
+                    part: 0.0,
+                    message: describe::loss_of_control(context, method, name),
+                });
+                loss.part += lacking.control.mean().unwrap_or(0.0)
+                    * kind.part_of_calls.mean().unwrap_or(0.0);
+            }
+        }
+        loss
     }
 
     /// The traits that any sample has lacked. The one with most evidence is first.
@@ -237,8 +280,11 @@ impl Kind {
         never_lost.begin_step();
         Self {
             pending: Sides::default(),
+            never_lost_field: never_lost.clone(),
             never_lost,
             traits: BTreeMap::new(),
+            recent: BTreeMap::new(),
+            part_of_calls: Tally::default(),
         }
     }
 
@@ -253,15 +299,41 @@ impl Kind {
         let rows = samples.canary.rows().chain(samples.control.rows());
         for name in BTreeSet::from_iter(rows.flat_map(|(sampled, _)| &sampled.lost)) {
             if self.traits.len() < TRAITS_MAX && !self.traits.contains_key(name) {
-                self.traits.insert(name.clone(), self.never_lost.clone());
+                let earlier = if is_field(name) {
+                    &self.never_lost_field
+                } else {
+                    &self.never_lost
+                };
+                self.traits.insert(name.clone(), earlier.clone());
             }
         }
-        let counts = self.traits.iter_mut().map(|(name, own)| (Some(name), own));
-        for (name, own) in counts.chain([(None, &mut self.never_lost)]) {
-            let lacks = |sampled: &Sampled| name.is_some_and(|name| sampled.lost.contains(name));
-            let Sides { canary, control } = samples.as_ref().map(|side| count(side, lacks));
-            let responses = Sides::new(canary.all.calls, control.all.calls);
-            own.add(settings.threshold, canary, control.all, responses);
+        // A body that was not read says nothing about its fields, so it is no sample of a field.
+        let add = |own: &mut Count, is_field: bool, name: Option<&String>| {
+            let lacking = samples.as_ref().map(|side| {
+                let rows = side
+                    .rows()
+                    .filter(|(sampled, _)| sampled.has_fields || !is_field);
+                count(rows, |sampled| {
+                    name.is_some_and(|name| sampled.lost.contains(name))
+                })
+            });
+            let totals = lacking.as_ref().map(|side| side.all);
+            if totals.map(Tally::mean).both().is_some() {
+                own.add(
+                    settings.threshold,
+                    lacking.canary,
+                    totals.control,
+                    totals.map(|side| side.calls),
+                );
+            }
+            totals
+        };
+        add(&mut self.never_lost, false, None);
+        add(&mut self.never_lost_field, true, None);
+        for (name, own) in &mut self.traits {
+            let totals = add(own, is_field(name), Some(name));
+            let recent = self.recent.entry(name.clone()).or_default();
+            *recent = Sides::from_fn(|side| recent[side] * RECENT + totals[side]);
         }
     }
 }
@@ -283,10 +355,17 @@ impl StepTotals {
     }
 }
 
+fn is_field(name: &str) -> bool {
+    name.starts_with("field ")
+}
+
 /// Counts the samples for which `lacks` holds, with their instances and their sets of users.
-fn count(samples: &Samples, lacks: impl Fn(&Sampled) -> bool) -> Breakdown {
+fn count<'a>(
+    samples: impl Iterator<Item = (&'a Sampled, u64)>,
+    lacks: impl Fn(&Sampled) -> bool,
+) -> Breakdown {
     let mut lacking = Breakdown::default();
-    for (sampled, responses) in samples.rows() {
+    for (sampled, responses) in samples {
         let tally = Tally::new(lacks(sampled).into(), 1.0) * responses as f64;
         lacking.count(sampled.set, tally);
         if let Some(id) = &sampled.instance {

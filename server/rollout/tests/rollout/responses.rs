@@ -206,6 +206,52 @@ fn lost_trait_causes_no_rollback_to_a_control_that_fails_often() {
     });
 }
 
+/// A migration breaks the control during the bake. It then answers as GraphQL does. Returns whether
+/// this call is one of those.
+fn break_control(call: &mut Call) -> bool {
+    let is_broken = !call.is_canary && call.at.minute > 7.0;
+    if is_broken {
+        call.lose_if(true, "field");
+        call.traits.push("field errors");
+    }
+    is_broken
+}
+
+#[test]
+fn errors_of_a_broken_control_do_not_become_its_usual_responses() {
+    check(&[], State::Done, "responses", |call| {
+        break_control(call);
+    });
+}
+
+#[test]
+fn canary_is_not_rolled_back_to_a_control_that_sends_errors_with_the_status_200() {
+    let text = "is not rolled back, because s v1 has lost the field";
+    check(&[], State::Held, text, |call| {
+        if break_control(call) {
+            call.row.sums.micros = 500;
+        }
+    });
+    check(&[], State::Held, text, |call| {
+        break_control(call);
+        if call.is_canary && call.at.minute > 7.0 && call.draws[0] < 0.05 {
+            call.row.status = Status::http(500);
+        }
+    });
+}
+
+#[test]
+fn canary_that_does_more_harm_than_a_lost_trait_of_the_control_is_rolled_back() {
+    check(&[], State::RolledBack, "fail", |call| {
+        if call.method == "GET /c" {
+            break_control(call);
+        }
+        if call.is_canary && call.at.minute > 9.0 && call.draws[0] < 0.6 {
+            call.row.status = Status::http(500);
+        }
+    });
+}
+
 #[test]
 fn json_that_is_sent_as_html_is_rolled_back() {
     check(
@@ -267,6 +313,14 @@ fn release_that_begins_to_compress_is_shipped() {
 fn lost_field_is_found_although_some_callers_ask_for_compression() {
     check(&[], State::RolledBack, "lost the field `price`", |call| {
         call.is_compressed = call.draws[0] < 0.3;
+        call.lose_if(call.is_canary, "field price");
+    });
+}
+
+#[test]
+fn body_that_was_not_read_does_not_count_as_one_with_the_field() {
+    check(&[], State::RolledBack, "and v2 in 0%", |call| {
+        call.is_compressed = call.draws[0] < 0.8;
         call.lose_if(call.is_canary, "field price");
     });
 }

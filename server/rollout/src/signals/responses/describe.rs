@@ -2,7 +2,7 @@
 
 use trimtab_proto::calls::{Status, method};
 
-use super::{Responses, StepTotals, Trait};
+use super::{Responses, StepTotals, Trait, is_field};
 use crate::assessment::{Assessment, Classification, Context};
 use crate::sides::Sides;
 use crate::signals::RESPONSES;
@@ -55,7 +55,7 @@ impl Responses {
         let others = Vec::from_iter(others.map(|other| describe_trait(other.name)));
         if !others.is_empty() {
             assessment.remark(&format!("they also lack {}", first_of(&others)));
-            if name.starts_with("field") {
+            if is_field(name) {
                 assessment.remark("so they may be errors that are sent as a success");
             }
         }
@@ -125,6 +125,16 @@ impl Responses {
             context.canary.service,
         ))
     }
+}
+
+pub(super) fn loss_of_control(context: &Context<'_>, method: &str, name: &str) -> String {
+    format!(
+        "{} {} has lost {} of `{method}`, which {} still sends",
+        context.canary.service,
+        context.canary.control_names(),
+        describe_trait(name),
+        context.canary.group,
+    )
 }
 
 /// Such as "a, b, c, and 2 more".

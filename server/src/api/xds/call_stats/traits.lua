@@ -4,7 +4,7 @@
 
 local IDENTIFIER_BYTES_MAX, BODY_BYTES_MAX, CUT_BYTES_MAX = 40, 8192, 3
 local KINDS_MAX, TRAITS_MAX, LOST_MAX = 256, 64, 8
-local SAMPLES_MIN, SAMPLES_REMEMBERED, USUAL, RATE_WINDOW_SECONDS = 5, 32, 0.9, 60
+local SAMPLES_MIN, SAMPLES_LEARNED, USUAL, RATE_WINDOW_SECONDS = 5, 32, 0.9, 60
 
 local function set_of(words)
   local set = {}
@@ -143,18 +143,25 @@ local function compare(kind, traits)
 end
 
 local function learn(kind, traits)
-  kind.samples = math.min(kind.samples + 1, SAMPLES_REMEMBERED)
-  if traits.was_read then kind.read = math.min(kind.read + 1, SAMPLES_REMEMBERED) end
+  local headers, body = kind.samples < SAMPLES_LEARNED, traits.was_read and kind.read < SAMPLES_LEARNED
+  if headers then kind.samples = kind.samples + 1 end
+  if body then kind.read = kind.read + 1 end
   local shares = kind.shares
+  local function learns(name)
+    if is_of_body(name) then return body end
+    return headers
+  end
   local function weight(name) return 1 / (is_of_body(name) and kind.read or kind.samples) end
   for name, share in pairs(shares) do
-    if traits.was_read or not is_of_body(name) then
+    if learns(name) then
       shares[name] = share + weight(name) * ((traits.has[name] and 1 or 0) - share)
       if not traits.has[name] and shares[name] < 0.5 then shares[name], kind.names = nil, kind.names - 1 end
     end
   end
   for _, name in ipairs(traits) do
-    if kind.names < TRAITS_MAX and not shares[name] then shares[name], kind.names = weight(name), kind.names + 1 end
+    if learns(name) and kind.names < TRAITS_MAX and not shares[name] then
+      shares[name], kind.names = weight(name), kind.names + 1
+    end
   end
 end
 
