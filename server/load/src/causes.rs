@@ -1,8 +1,9 @@
 //! Finds the dependency that likely causes the failures of a service.
 //!
 //! The search follows the calls that fail, from the service to its dependencies and on to theirs. A
-//! service that was changed shortly before its failures began is the best suspect. Among equal
-//! suspects the deepest one is taken, because its failures explain those on the way to it.
+//! service that was changed shortly before its failures began is the best suspect, above all if
+//! they began at once. Among equal suspects the deepest one is taken, because its failures explain
+//! those on the way to it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -18,6 +19,9 @@ use crate::rate::Rate;
 
 /// An earlier change is not taken for the cause of failures.
 const CHANGE_WITHIN: Duration = Duration::from_secs(600);
+
+/// Failures that begin within this time of a change have begun at once.
+const AT_ONCE: Duration = Duration::from_secs(60);
 
 /// The start of failures is known only from reports, and the clocks of replicas differ.
 const CLOCK_TOLERANCE_MS: u64 = 3_000;
@@ -46,6 +50,9 @@ pub struct LikelyCause {
     pub service: ServiceName,
     /// Its change shortly before the failures, if there was one.
     pub change: Option<SuspectedChange>,
+    /// Whether the failures began at once after a change of the calling service, and not after
+    /// `change`. The calling service may then overload its dependency.
+    pub follows_own_change: bool,
     /// The services on the way to it, the direct dependency first.
     through: Vec<ServiceName>,
     rate: Rate,
@@ -105,6 +112,8 @@ impl FailingDependencies {
             }
             Some(LikelyCause {
                 service: (*name).clone(),
+                follows_own_change: is_at_once(change(service, edge).as_ref())
+                    && !is_at_once(own.as_ref()),
                 change: own,
                 through: through.iter().map(|name| (*name).clone()).collect(),
                 rate: edge.calls.rate(),
@@ -113,6 +122,7 @@ impl FailingDependencies {
         });
         suspects.max_by_key(|cause| {
             (
+                is_at_once(cause.change.as_ref()),
                 cause.change.is_some(),
                 cause.through.len(),
                 cause.rate.faults,
@@ -181,6 +191,10 @@ fn suspected_change(
             )
         });
     changes.max_by_key(|change| change.at_ms)
+}
+
+fn is_at_once(change: Option<&SuspectedChange>) -> bool {
+    change.is_some_and(|change| change.lead <= AT_ONCE)
 }
 
 fn changed_group(change: &RouteChange) -> Option<(GroupName, Option<u32>)> {

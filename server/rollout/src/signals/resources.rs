@@ -58,20 +58,22 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
 }
 
 /// A cold cache can cause one more outgoing call for each call, which the margin allows. The
-/// metrics of the instances come first, because they also have the calls to databases.
+/// metrics of the instances may have only the calls to a database, so the reported calls count too.
 pub(super) fn outgoing_calls(
     context: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
 ) -> Observations {
     let sides = &interval.outgoing;
-    match scraped_outgoing_calls(context, settings) {
-        Err(reason) if sides.canary.is_empty() || sides.control.is_empty() => Err(format!(
-            "{reason}, and not both releases report calls of their own"
-        )),
-        Err(_) => Ok(reported_outgoing_calls(interval, settings.threshold)),
-        scraped => scraped,
+    let scraped = scraped_outgoing_calls(context, settings);
+    if sides.canary.is_empty() || sides.control.is_empty() {
+        return scraped.map_err(|reason| {
+            format!("{reason}, and not both releases report calls of their own")
+        });
     }
+    let mut observed = scraped.unwrap_or_default();
+    observed.extend(reported_outgoing_calls(interval, settings.threshold));
+    Ok(observed)
 }
 
 fn reported_outgoing_calls(interval: &Interval, threshold: Threshold) -> Vec<Observed> {

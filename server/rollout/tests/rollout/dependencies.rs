@@ -56,6 +56,11 @@ fn release_that_overloads_its_own_dependency_is_the_cause() {
     let chain = [("web", "cart", 7), ("cart", "db", 7)];
     assert_names(cause_of("web", &["cart"], &chain), "cart");
     assert_names(cause_of("web", &[], &chain), "db");
+    // The release of db had worked for 100 seconds, and the failures followed that of cart at once.
+    assert_names(
+        cause_of("web", &["db", "a", "b", "c", "cart"], &chain),
+        "cart",
+    );
 }
 
 #[test]

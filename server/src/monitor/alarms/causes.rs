@@ -7,7 +7,8 @@ use trimtab_registry::state::Registry;
 
 use super::group_ref;
 
-/// If the cause is a release, its rollback replaces the advice about the service itself.
+/// If the cause is a release, its rollback replaces the advice about the service itself,
+/// unless a change of that service is the better suspect.
 pub(in crate::monitor) fn add(
     described: &mut DescribeResponse,
     failing: &FailingDependencies,
@@ -38,6 +39,9 @@ pub(in crate::monitor) fn add(
     {
         alarm.message = format!("{}. {cause}", alarm.message);
         alarm.likely_cause = cause.service.to_string();
+        if cause.follows_own_change && alarm.action.is_some() {
+            continue;
+        }
         if let Some(change) = suspect {
             alarm.advice = format!("To take {} {} back", cause.service, change.group);
             alarm.action = Some(Action::Rollback(group_ref(&cause.service, &change.group)));

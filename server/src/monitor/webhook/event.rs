@@ -8,10 +8,14 @@ use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Notification, NotificationKind, Rollout};
 use trimtab_registry::state::Registry;
 
+use crate::convert;
 use crate::monitor::alarm_tracker::{AlarmKey, AlarmTracker, Change};
 use crate::monitor::describe_rollout::describe;
 use crate::monitor::overview::RegistryStatus;
 use crate::monitor::webhook::sender::Message;
+
+/// The time after the first failures by which the callers of all dependencies have reported.
+const CAUSE_KNOWN_SECONDS: i64 = 3;
 
 #[derive(Debug)]
 pub(super) struct Event {
@@ -106,12 +110,22 @@ pub(super) fn of_alarms(tracker: &mut AlarmTracker, status: &RegistryStatus) -> 
             AlarmKind::NoLeader => false,
             // The rollout waits for a deploy job that has ended, and has no event for that.
             AlarmKind::CheckOverdue => true,
+            AlarmKind::CallsFail if is_new(alarm, status) => false,
             _ => alarm.severity() == Severity::Critical,
         });
     let changes = tracker.update(status.at_ms, alarms).into_iter();
     changes
         .map(|(change, alarm)| of_alarm(change, &with_advice(alarm, status), status.at_ms))
         .collect()
+}
+
+/// An alarm is sent only once, so it must wait for the reports that show its cause. Those come from
+/// other callers, each of which reports once a second.
+fn is_new(alarm: &Alarm, status: &RegistryStatus) -> bool {
+    let now = convert::timestamp(status.at_ms);
+    alarm
+        .since
+        .is_some_and(|since| (0..CAUSE_KNOWN_SECONDS).contains(&(now.seconds - since.seconds)))
 }
 
 /// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send that
