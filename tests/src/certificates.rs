@@ -21,6 +21,21 @@ pub struct Certificates {
 impl Default for Certificates {
     fn default() -> Self {
         let authority = Authority::new().expect("a CA");
+        Self::of_authority(authority)
+    }
+}
+
+impl Certificates {
+    /// Returns a new directory for certificates of the same CA, as a second region has.
+    ///
+    /// # Panics
+    /// When the disk is full.
+    #[must_use]
+    pub fn with_same_ca(&self) -> Self {
+        Self::of_authority(Authority::read(&self.directory().join("ca")).expect("a CA"))
+    }
+
+    fn of_authority(authority: Authority) -> Self {
         let directory = TempDir::new().expect("a temporary directory");
         let written = authority.write(&directory.path().join("ca"));
         written.expect("written");
@@ -30,9 +45,7 @@ impl Default for Certificates {
             hosts: vec!["127.0.0.1".to_owned(), "localhost".to_owned()],
         }
     }
-}
 
-impl Certificates {
     /// The directory with the CA in `ca`, and with certificates such as `service-catalog`.
     pub fn directory(&self) -> &Path {
         self.directory.path()

@@ -2,10 +2,14 @@
 
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::runtime::Runtime;
+use trimtab_proto::v1::discovery_client::DiscoveryClient;
+use trimtab_tests::harness::Harness;
 use trimtab_tests::process::Process;
 use trimtab_tests::registry::Registry;
+use trimtab_tests::watch_stream::Watch;
 
-use crate::process::start_registry;
+use crate::process::{TRIMTAB, start_registry};
 
 fn server(registry: &Registry, group: &str) -> Process {
     let process = registry.start_command(&["demo", "server", "cart", group, &format!("{group}-0")]);
@@ -76,6 +80,8 @@ fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
     east.until(&["status", "cart"], |status| {
         has_alarm(status, "service_down")
     });
+    let checked = east.run(&["check", "cart"]).stdout;
+    assert!(checked.contains("the policy of cart forbids"), "{checked}");
 
     let _returned = ["v1", "v2"].map(|group| server(&east, group));
     east.json(&["rollback", "cart"]);
@@ -188,4 +194,61 @@ fn standby_copy_does_not_confirm_what_the_active_one_has_not_written() {
     });
     let view = east.json(&["resolve", "cart"]).to_string();
     assert!(!view.contains("link.west.v1-0"), "{view}");
+}
+
+#[test]
+fn caller_that_hangs_delays_the_confirmation_of_a_link_but_not_its_imports() {
+    let (east, west) = (start_registry(), start_registry());
+    let _there = ["v1", "v2", "v3"].map(|group| server(&west, group));
+    // The dark group is ready, but the policy sends the calls to the other region.
+    let [live, _dark] = ["v7", "v8"].map(|group| server(&east, group));
+    east.json(&["policy", "cart", "--fallback", "standby"]);
+    let _link = link(&east, "west", &west);
+    until_imported(&east, &["link.west.v1-0"]);
+    assert_eq!(live.terminate(), Some(0));
+    let runtime = Runtime::new().unwrap();
+    let _without_acks = runtime.block_on(async {
+        let client = DiscoveryClient::connect(format!("http://{}", east.endpoints()));
+        let (mut watch, _) = Watch::open_with(client.await.unwrap(), "hangs").await;
+        watch.follow("cart", 2).await;
+        watch
+    });
+
+    let first = west.json(&["switch", "cart", "v2"])["revision"]
+        .as_u64()
+        .unwrap();
+    until_imported(&east, &["link.west.v2-0"]);
+    let mut second = west.start_command(&["switch", "cart", "v3", "--wait", "--timeout=1m"]);
+    until_imported(&east, &["link.west.v3-0"]);
+    let status = west.json(&["status", "cart"]);
+    let confirmed = status["third_party_callers"][0]["revision"]
+        .as_u64()
+        .unwrap();
+    assert!(confirmed < first, "{status}");
+    assert!(second.wait().success());
+}
+
+#[test]
+fn certificate_of_a_link_can_import_and_can_change_no_route() {
+    const ROLE: &str = "source/link.west";
+    let mut east = Harness::replicas(1).tls().spawn(TRIMTAB);
+    let certificates = east.certificates().with_same_ca();
+    let west = Harness::replicas(1)
+        .certificates(certificates)
+        .spawn(TRIMTAB);
+    let _instances = [(&east, "127.0.0.1:9"), (&west, "127.0.0.2:9")]
+        .map(|(registry, address)| registry.register("cart", "v1", "v1-0", address));
+    east.json(&["source", "allow", "cart", "link.west"]);
+    east.tls = Some(east.certificates().of(ROLE));
+    let from = west.endpoints();
+    let _link = east.start_command(&["link", "west", "cart", "--from", &from]);
+    until_imported(&east, &["link.west.v1-0"]);
+    for (registry, line) in [
+        (&east, format!("link north cart --from {from}")),
+        (&east, "policy cart --fallback none".to_owned()),
+        (&west, "policy cart --fallback none".to_owned()),
+    ] {
+        let refused = registry.run_as(ROLE, &Vec::from_iter(line.split(' ')));
+        assert_eq!(refused.code, Some(10), "{line}: {}", refused.stderr);
+    }
 }

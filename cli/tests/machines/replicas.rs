@@ -16,10 +16,10 @@ use crate::network::Network;
 use crate::parts::SERVICE;
 
 /// The binary under test.
-const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
+pub(crate) const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
 /// The ports of every replica. The replicas can use the same ports because each has its own host.
-const PORT: u16 = 7070;
+pub(crate) const PORT: u16 = 7070;
 const HTTP_PORT: u16 = 7090;
 
 /// The number of log entries between two snapshots. It is small, so that a replica receives a

@@ -10,6 +10,7 @@ mod leader_cut_off;
 mod members_change;
 mod paused_leader;
 mod quorum_lost;
+mod regions_cut;
 
 use std::path::Path;
 
@@ -24,6 +25,10 @@ pub(crate) struct Scenario {
 
 /// All scenarios, the longest first.
 pub(crate) const ALL: &[Scenario] = &[
+    Scenario {
+        name: "regions_cut",
+        play: regions_cut::play,
+    },
     Scenario {
         name: "killed_in_a_loop",
         play: killed_in_a_loop::play,

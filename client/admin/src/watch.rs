@@ -18,9 +18,9 @@ use crate::stubs::discovery;
 use trimtab_client::Error;
 use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
-/// The maximum number of queued requests: hello, subscribe, and another subscribe after a change of
-/// the registry.
-const REQUESTS_QUEUED_MAX: usize = 4;
+/// The maximum number of queued requests: hello, subscribe, another subscribe after a change of the
+/// registry, and the acks of a link, which can confirm many changes at once.
+const REQUESTS_QUEUED_MAX: usize = 256;
 
 /// How long to use a replica without a leader before the other replicas are tried again.
 const STALE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -122,9 +122,15 @@ impl ServiceWatch {
         self
     }
 
-    /// Confirms the last view that [`Self::next`] has returned.
-    pub fn confirm(&mut self) {
-        self.confirmed = self.known.revision;
+    /// The revision of the last event that [`Self::next`] has returned.
+    pub fn revision(&self) -> u64 {
+        self.known.revision
+    }
+
+    /// Confirms all changes up to an earlier value of [`Self::revision`].
+    pub fn confirm(&mut self, revision: u64) {
+        // The revisions begin again if the registry has lost its data.
+        self.confirmed = revision.min(self.known.revision);
         if let Some(stream) = &self.stream {
             self.send_ack(stream);
         }
@@ -142,7 +148,8 @@ impl ServiceWatch {
     }
 
     /// Returns the next change. The first call returns the current state. Fails over to other
-    /// replicas.
+    /// replicas. It is cancel safe: if the future is dropped, no change is lost and the stream stays
+    /// open.
     ///
     /// # Errors
     /// The errors of [`AdminClient`](crate::AdminClient), if no replica answered before the
@@ -154,11 +161,14 @@ impl ServiceWatch {
                 let possibly_stale = self.is_stale;
                 return Ok(WatchEvent::Staleness { possibly_stale });
             }
-            let mut stream = match self.stream.take() {
-                Some(stream) => stream,
-                None => self.open().await?,
+            let Some(stream) = &mut self.stream else {
+                self.stream = Some(self.open().await?);
+                continue;
             };
-            match self.receive(&mut stream).await? {
+            let received = stream.receive(self.is_stale, &self.reconnect).await;
+            // Only a stream that has delivered a valid message is put back.
+            let stream = self.stream.take().ok_or(Error::Closed)?;
+            match received? {
                 Ok(answer) => {
                     self.is_stale = answer.possibly_stale;
                     let event = self.take(answer, &stream)?;
@@ -178,41 +188,6 @@ impl ServiceWatch {
                 }
             }
         }
-    }
-
-    /// Returns the next message of a stream, or the reason to use another replica.
-    async fn receive(
-        &self,
-        stream: &mut OpenStream,
-    ) -> Result<Result<wire::WatchResponse, DisconnectReason>, Error> {
-        let time_limit = if self.is_stale {
-            STALE_TIMEOUT
-        } else {
-            Duration::MAX
-        };
-        let answer = match timeout(time_limit, stream.answers.message()).await {
-            Ok(Ok(Some(answer))) => answer,
-            Ok(Ok(None)) => return Ok(Err(DisconnectReason::GoingAway(None))),
-            Ok(Err(status)) => {
-                return match Error::from_status("Watch", status) {
-                    error @ (Error::Invalid(_) | Error::Refused(_)) => Err(error),
-                    error => Ok(Err(DisconnectReason::Broken(error.to_string()))),
-                };
-            }
-            Err(_) => return Ok(Err(DisconnectReason::Stale)),
-        };
-        stream.had_leader |= !answer.possibly_stale;
-        Ok(if matches!(answer.kind, Some(Answer::GoingAway(_))) {
-            Err(DisconnectReason::GoingAway(None))
-        } else if !answer.possibly_stale {
-            Ok(answer)
-        } else if stream.had_leader {
-            Err(DisconnectReason::LostLeader)
-        } else if self.reconnect.accepted(Instant::now()).stale {
-            Ok(answer)
-        } else {
-            Err(DisconnectReason::Stale)
-        })
     }
 
     async fn open(&self) -> Result<OpenStream, Error> {
@@ -316,5 +291,43 @@ impl ServiceWatch {
             }
             _ => Ok(None),
         }
+    }
+}
+
+impl OpenStream {
+    /// Returns the next message, or the reason to use another replica.
+    async fn receive(
+        &mut self,
+        is_stale: bool,
+        reconnect: &Reconnect,
+    ) -> Result<Result<wire::WatchResponse, DisconnectReason>, Error> {
+        let time_limit = if is_stale {
+            STALE_TIMEOUT
+        } else {
+            Duration::MAX
+        };
+        let answer = match timeout(time_limit, self.answers.message()).await {
+            Ok(Ok(Some(answer))) => answer,
+            Ok(Ok(None)) => return Ok(Err(DisconnectReason::GoingAway(None))),
+            Ok(Err(status)) => {
+                return match Error::from_status("Watch", status) {
+                    error @ (Error::Invalid(_) | Error::Refused(_)) => Err(error),
+                    error => Ok(Err(DisconnectReason::Broken(error.to_string()))),
+                };
+            }
+            Err(_) => return Ok(Err(DisconnectReason::Stale)),
+        };
+        self.had_leader |= !answer.possibly_stale;
+        Ok(if matches!(answer.kind, Some(Answer::GoingAway(_))) {
+            Err(DisconnectReason::GoingAway(None))
+        } else if !answer.possibly_stale {
+            Ok(answer)
+        } else if self.had_leader {
+            Err(DisconnectReason::LostLeader)
+        } else if reconnect.accepted(Instant::now()).stale {
+            Ok(answer)
+        } else {
+            Err(DisconnectReason::Stale)
+        })
     }
 }

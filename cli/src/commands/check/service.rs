@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
 use trimtab_proto::v1::{
-    AllowedNamespace, DescribeResponse, InspectMetricsRequest, InspectMetricsResponse,
-    InstanceStatus, ListSourcesResponse,
+    AllowedNamespace, DescribeResponse, FallbackPolicy, InspectMetricsRequest,
+    InspectMetricsResponse, InstanceStatus, ListSourcesResponse,
 };
 use trimtab_proto::{eureka, link, metrics_endpoint, urgency};
 
@@ -81,12 +81,19 @@ pub(super) fn links(status: &DescribeResponse, sources: &ListSourcesResponse) ->
     let allowed = sources.allowed.iter().filter(|allowed| {
         allowed.service == status.service && allowed.source.starts_with(link::PREFIX)
     });
+    let policy = status.route.as_ref().and_then(|route| route.policy);
+    let is_forbidden = policy.is_some_and(|policy| policy.fallback() == FallbackPolicy::None);
     let checks = allowed.map(
         |AllowedNamespace {
              source, service, ..
          }| {
             let group = status.groups.iter().find(|group| &group.name == source);
             match group.map_or(0, |group| group.ready) {
+                _ if is_forbidden => Check::warning(
+                    "failover",
+                    format!("the policy of {service} forbids calls to {source}"),
+                    format!("To allow them: trimtab policy {service} --fallback standby"),
+                ),
                 0 => Check::failed(
                     "failover",
                     format!(

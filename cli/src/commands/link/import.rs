@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesOrdered;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use trimtab_admin::AdminClient;
@@ -21,9 +23,12 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// A registry that has lost its data knows no service until the instances have registered again.
 const ABSENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A local caller that hangs must not delay the next import for long. Within this time, another
-/// copy of the link can still take over.
+/// A local caller that hangs must not delay a teardown in the other region for long. Within this
+/// time, another copy of the link can still take over.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// With so many unconfirmed changes, the next import waits, because each of them has a stream.
+const UNCONFIRMED_MAX: usize = 32;
 
 /// This metadata is about the machines and the workloads of the other region.
 const NOT_IMPORTED: [&str; 4] = [
@@ -51,13 +56,23 @@ async fn watch(
 ) -> Result<std::convert::Infallible, Error> {
     let name = format!("{} on {}", link.name, actor::host().unwrap_or_default());
     let (mut watch, mut is_absent) = (there.watch(service, &name).into_link(), false);
+    // Imports go on while earlier changes wait for a local caller. Otherwise one slow caller would
+    // leave all others with the addresses of stopped instances.
+    let mut unconfirmed = FuturesOrdered::new();
     loop {
         let limit = if is_absent {
             ABSENT_TIMEOUT
         } else {
             Duration::MAX
         };
-        let set = match timeout(limit, watch.next()).await {
+        let event = tokio::select! {
+            event = timeout(limit, watch.next()), if unconfirmed.len() < UNCONFIRMED_MAX => event,
+            Some(revision) = unconfirmed.next() => {
+                watch.confirm(revision);
+                continue;
+            }
+        };
+        let set = match event {
             Err(_still_absent) => Set::default(),
             Ok(event) => match event? {
                 WatchEvent::View(view) => importable(&link.name, &view.view),
@@ -76,13 +91,24 @@ async fn watch(
             },
         };
         is_absent = false;
-        // A change that removes no instance is confirmed at once. Such are all the changes that a
+        // A change that removes no instance waits for no caller. Such are all the changes that a
         // link in the opposite direction makes, so two links never wait for each other.
-        let removed = link.set_instances(service, &set);
-        if !removed.is_empty() {
-            let _ = timeout(FOLLOW_TIMEOUT, until_unused(link, service, &removed, here)).await;
-        }
-        watch.confirm();
+        let (removed, revision) = (link.set_instances(service, &set), watch.revision());
+        unconfirmed.push_back(async move {
+            // An error of the local registry does not show that its callers have followed.
+            let followed = async {
+                while until_unused(link, service, &removed, here).await.is_err() {
+                    sleep(RETRY_AFTER).await;
+                }
+            };
+            if !removed.is_empty() && timeout(FOLLOW_TIMEOUT, followed).await.is_err() {
+                warn!(
+                    service,
+                    "local callers may still use instances that the other region has removed"
+                );
+            }
+            revision
+        });
     }
 }
 
@@ -101,8 +127,13 @@ async fn until_unused(
             WatchEvent::Absent { .. } => return Ok(()),
             WatchEvent::Staleness { .. } => continue,
         };
-        let is_local =
-            |group: &&Group| !matches!(group.state(), GroupState::Remote | GroupState::RolledBack);
+        // The policy can forbid calls to a dark group, so it does not show that the calls stay here.
+        let is_local = |group: &&Group| {
+            !matches!(
+                group.state(),
+                GroupState::Remote | GroupState::RolledBack | GroupState::Dark
+            )
+        };
         if view
             .groups
             .iter()

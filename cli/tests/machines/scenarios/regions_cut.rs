@@ -1,0 +1,139 @@
+//! Two regions have links in both directions, and the network between them is cut for a minute.
+//! Both ship and roll back in that time, and a failover works afterwards without a repair.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::{Done, Process, clear_settings};
+use trimtab_tests::registry::Registry;
+
+use crate::network::Network;
+use crate::replicas::{PORT, TRIMTAB};
+
+const CUT_FOR: Duration = Duration::from_secs(60);
+
+/// One host with a registry, on which all processes of a region run.
+struct Region<'a> {
+    name: &'static str,
+    network: &'a Network,
+    registry: Registry,
+}
+
+pub(crate) fn play(_: &Path) -> String {
+    let network = Network::new(&["east", "west"]).expect("two hosts");
+    let (east, west) = (Region::new(&network, "east"), Region::new(&network, "west"));
+    let [here, _there] =
+        [&east, &west].map(|region| ["v1", "v2"].map(|group| region.server(group)));
+    let _links = [east.link_from(&west), west.link_from(&east)];
+    east.until_linked("link.west.v1");
+    west.until_linked("link.east.v1");
+
+    network.cut("east", "west");
+    let cut = Instant::now();
+    for region in [&east, &west] {
+        region.json("switch cart v2 --wait");
+        region.json("rollback cart v2 --wait");
+    }
+    west.json("switch cart v2 --retry --wait");
+    for region in [&east, &west] {
+        wait_until("the alarm about the link", || {
+            region.is_link_silent().then_some(())
+        });
+    }
+    std::thread::sleep(CUT_FOR.saturating_sub(cut.elapsed()));
+    assert_eq!(east.imported(), ["link.west.v1"]);
+
+    network.mend("east", "west");
+    let mended = Instant::now();
+    east.until_linked("link.west.v2");
+    west.until_linked("link.east.v1");
+    let recovery = mended.elapsed();
+
+    let caller = east.start("demo caller cart --rate 20");
+    let next_release = || {
+        let call: Value = serde_json::from_str(&caller.line()).expect("JSON");
+        assert!(call["error"].is_null(), "{call}");
+        call["release"].clone()
+    };
+    assert_eq!(next_release(), "v1");
+    assert_eq!(here.map(Process::terminate), [Some(0); 2]);
+    assert!(
+        (0..2_000).any(|_| next_release() == "v2"),
+        "no call went to west"
+    );
+    format!("both links worked again {recovery:.1?} after the cut had ended")
+}
+
+impl<'a> Region<'a> {
+    fn new(network: &'a Network, name: &'static str) -> Self {
+        let address = SocketAddr::from((network.address(name), PORT));
+        let mut registry = Harness::at([address]).prepare(TRIMTAB);
+        let mut command = network.command(name, TRIMTAB);
+        clear_settings(&mut command);
+        registry.launch_with(1, command, &[]);
+        registry.until_ready(&[1]);
+        Region {
+            name,
+            network,
+            registry,
+        }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = self.network.command(self.name, TRIMTAB);
+        clear_settings(&mut command);
+        command.args(line.split(' '));
+        command.args(["--timeout=1m", "--endpoints", &self.registry.endpoints()]);
+        command
+    }
+
+    fn json(&self, line: &str) -> Value {
+        let output = self.command(line).arg("--output=json").output();
+        Done::of(output.expect("it starts")).json()
+    }
+
+    fn start(&self, line: &str) -> Process {
+        Process::start_with_lines(line, self.command(line))
+    }
+
+    fn server(&self, group: &str) -> Process {
+        let host = self.network.address(self.name);
+        let server = self.start(&format!(
+            "demo server cart {group} {group} --listen {host}:0"
+        ));
+        server.line();
+        server
+    }
+
+    fn link_from(&self, other: &Region<'_>) -> Process {
+        let (name, from) = (other.name, other.registry.endpoints());
+        self.json(&format!("source allow cart link.{name}"));
+        self.start(&format!("link {name} cart --from {from}"))
+    }
+
+    fn imported(&self) -> Vec<String> {
+        let view = self.json("resolve cart");
+        let instances = view["instances"].as_array().into_iter().flatten();
+        let ids = instances.filter_map(|instance| instance["id"].as_str());
+        ids.filter(|id| id.starts_with("link."))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    fn is_link_silent(&self) -> bool {
+        let status = self.json("status cart");
+        let mut alarms = status["alarms"].as_array().into_iter().flatten();
+        alarms.any(|alarm| alarm["kind"] == "source_silent")
+    }
+
+    fn until_linked(&self, id: &str) {
+        wait_until(id, || {
+            (self.imported() == [id] && !self.is_link_silent()).then_some(())
+        });
+    }
+}
