@@ -86,3 +86,43 @@ fn first_alarm_names_the_release_at_the_end_of_a_chain() {
     let first = events.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_eq!(first["data"]["alarm"]["action"], rollback, "{first}");
 }
+
+#[cfg(feature = "full")]
+#[test]
+fn innocent_rollout_at_the_front_waits_for_the_cause_and_then_ships() {
+    let registry = Harness::replicas(1).spawn(TRIMTAB);
+    let words = |line: &'static str| Vec::from_iter(line.split(' '));
+    let programs = [
+        "demo server stock v3 v3",
+        "demo server stock v4 v4 --fail 100%",
+        "demo server cart v1 v1 --calls stock",
+        "demo server front v1 v1 --calls cart",
+        "demo server front v2 v2 --calls cart",
+        "demo caller front --rate 40",
+    ]
+    .map(|line| {
+        let process = registry.start_command(&words(line));
+        process.line();
+        process
+    });
+    // With steps of a second, a baseline needs the calls of 36 seconds.
+    for _ in 0..40 * 50 {
+        programs[5].line();
+    }
+    // A busy machine changes the latencies and the open calls, so they are not compared.
+    registry.json(&words(
+        "rollout start front v2 --steps 25%,50% --step-time 1s --bake 30s --ignore latency,open-calls",
+    ));
+    let status = words("rollout status front");
+    let share = || registry.json(&words("status front"))["route"]["weights"]["v2"].clone();
+    registry.until(&status, |_| share() == 5_000);
+
+    registry.json(&words("switch stock v4"));
+    registry.until(&status, |rollout| {
+        rollout.to_string().contains("stock v4 got all calls")
+    });
+    assert_eq!(share(), 5_000);
+    registry.json(&words("rollback stock v4"));
+    registry.print(&words("rollout wait front --timeout=4m"));
+    assert_eq!(share(), 10_000);
+}
