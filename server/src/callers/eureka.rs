@@ -67,6 +67,11 @@ struct Caller {
 
 impl EurekaCallers {
     pub(super) fn record(&mut self, now: Duration, mut id: CallerId, mut fetch: Fetch) {
+        // A client without a list is no caller. But a known one keeps its old list while it is
+        // refused, so it must not be forgotten.
+        if fetch.may_leave_no_list() && !self.cookieless.contains(&id.name) {
+            return;
+        }
         let is_full = self.callers.len() + self.cookieless.requests() >= RECORDS_MAX;
         if is_full && !self.callers.contains_key(&id) {
             id = CallerId {
@@ -260,6 +265,29 @@ mod tests {
         }
         assert_eq!([client.ack(99), client.ack(100)], [Some(1), Some(2)]);
         assert_eq!(client.0.count(), 1);
+    }
+
+    #[test]
+    fn refused_client_is_a_caller_only_if_it_has_an_earlier_list() {
+        let mut client = Client::start(true);
+        let refused = Fetch {
+            scope: Scope::All,
+            has_cookie: false,
+            has_cache: true,
+            returned: None,
+            sent: None,
+            is_refused: true,
+        };
+        for second in [30, 60, 90, 120] {
+            for name in ["", "new"] {
+                let id = CallerId {
+                    number: second,
+                    name: name.to_owned(),
+                };
+                client.0.record(Duration::from_secs(second), id, refused);
+            }
+            assert_eq!((client.ack(second), client.0.count()), (Some(0), 1));
+        }
     }
 
     #[test]

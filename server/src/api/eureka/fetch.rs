@@ -149,10 +149,6 @@ impl Feed {
             .check(&fetch, &name, is_new, is_empty)
             .and_then(|()| state.respond(&mut fetch, wanted, format, accepts_gzip));
         fetch.is_refused = response.is_err();
-        // Otherwise a client without a list would look like a running caller from now on.
-        if fetch.is_refused && !fetch.has_list() {
-            return response.map_err(HttpError::from).into_response();
-        }
         let mut cookie = returned.unwrap_or_else(|| Cookie {
             caller: rand::random(),
             list: 0,
@@ -175,8 +171,9 @@ impl Feed {
             "{COOKIE_PREFIX}{:x}.{:x}.{:x}; Path=/",
             cookie.caller, cookie.list, cookie.sequence
         );
+        // With a cookie, a client without a list would look like a running caller from now on.
         (
-            uses_cookie.then_some([(SET_COOKIE, cookie)]),
+            (uses_cookie && !fetch.may_leave_no_list()).then_some([(SET_COOKIE, cookie)]),
             [(CACHE_CONTROL, "no-store")],
             response.map_err(HttpError::from),
         )

@@ -102,6 +102,10 @@ impl Cookieless {
         requests.any(|request| request.fetch.sent.is_some())
     }
 
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.hosts.contains_key(name)
+    }
+
     pub(super) fn requests(&self) -> usize {
         self.requests
     }

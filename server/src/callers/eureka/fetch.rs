@@ -56,6 +56,11 @@ impl Fetch {
         self.scope == Scope::Delta || self.has_cookie
     }
 
+    /// Whether the client may still have no list after this request.
+    pub fn may_leave_no_list(&self) -> bool {
+        self.is_refused && !self.has_list()
+    }
+
     /// Whether the response was the delta that should make the client fetch the full list.
     pub(super) fn is_wrong_delta(&self) -> bool {
         self.scope == Scope::Delta && self.sent.is_none() && !self.is_refused
