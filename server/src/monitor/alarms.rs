@@ -63,6 +63,7 @@ fn severity(kind: AlarmKind) -> Severity {
         | AlarmKind::CertificateExpiring
         | AlarmKind::NoLeader
         | AlarmKind::LogsDiverged
+        | AlarmKind::TaskFails
         | AlarmKind::OtherCluster => Severity::Critical,
         AlarmKind::CertificateDue | AlarmKind::RollingUpdate => Severity::Warning,
         _ => Severity::Error,

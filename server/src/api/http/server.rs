@@ -24,6 +24,7 @@ use crate::net::admission::http_error::HttpError;
 use crate::net::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
+use crate::tasks::joined;
 
 /// A stopping replica waits for open requests at most this time.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
@@ -66,10 +67,13 @@ impl HttpServer {
     }
 
     /// Serves these routes too, until the replica stops.
-    pub(crate) async fn serve(self, routes: Router) {
+    pub(crate) async fn serve(mut self, routes: Router) {
         self.routes.get_or_init(|| routes);
-        self.stop.cancelled().await;
-        let _ = timeout(STOP_WITHIN, self.task).await;
+        if let Some(result) = self.stop.run_until_cancelled(&mut self.task).await {
+            joined(result);
+        } else {
+            let _ = timeout(STOP_WITHIN, self.task).await;
+        }
     }
 }
 

@@ -47,6 +47,7 @@ use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 use crate::raft::health::Health;
 use crate::raft::serving::Serving;
+use crate::tasks::joined;
 
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 
@@ -173,7 +174,10 @@ async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
     let server = acceptor.serve(listener, Port::Xds, routes, runtime, closing.clone());
     let mut server = tokio::spawn(server);
     tokio::select! {
-        _ = &mut server => return,
+        result = &mut server => {
+            joined(result);
+            return;
+        }
         () = snapshots.hosts.run() => {}
         () = should_close(parts) => {}
         () = until_serving(parts, false) => {}

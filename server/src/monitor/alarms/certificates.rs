@@ -154,7 +154,7 @@ fn of_client(client: &EndingCertificate, now: u64) -> Alarm {
     if client.refused {
         let message =
             format!("{identity} is refused: its certificate {ends}, and the grace period is over");
-        return raise(AlarmKind::CertificateInvalid, message, "Replace it");
+        return raise(AlarmKind::CertificateExpiring, message, "Replace it");
     }
     if !client.served_by.is_empty() {
         let others = match client.connections.saturating_sub(1) {
@@ -286,6 +286,16 @@ mod tests {
             let replicas = [replica(1, &[("dns:web.corp", NOW + days * DAY, 1)])];
             assert_eq!(of_replicas(&replicas, NOW)[0].severity(), severity);
         }
+    }
+
+    #[test]
+    fn alarm_stays_critical_when_the_client_is_refused() {
+        let client = EndingCertificate {
+            ends: NOW - DAY,
+            refused: true,
+            ..EndingCertificate::default()
+        };
+        assert_eq!(of_client(&client, NOW).severity(), Severity::Critical);
     }
 
     #[test]

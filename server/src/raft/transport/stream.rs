@@ -107,6 +107,10 @@ impl PeerStreams {
             return;
         }
         if stream.messages.try_send(message).is_err() {
+            // If the task of the stream has panicked, the next message starts a new one.
+            if stream.messages.is_closed() {
+                self.streams.remove(&id);
+            }
             (self.reports)(Report::Unreachable(id));
         }
     }
