@@ -54,7 +54,7 @@ the process group of the program gets the stop signal. The instance is deregiste
 processes have ended.
 
 A second SIGTERM skips the wait, a third kills the program. Other signals are passed on to it,
-except for SIGKILL, SIGSTOP and those that report a fault, such as SIGSEGV.
+except for SIGKILL, SIGSTOP, SIGTSTP and those that report a fault, such as SIGSEGV.
 The command exits with the exit code of the program, or with 0 after a teardown. The program gets
 the variables TRIMTAB_SERVICE, TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID, TRIMTAB_ADDRESS, TRIMTAB_ZONE,
 TRIMTAB_ENDPOINTS and TRIMTAB_TLS. Its gRPC clients can call xds:///SERVICE without a bootstrap

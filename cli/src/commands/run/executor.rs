@@ -27,11 +27,13 @@ use crate::commands::run::supervisor::Supervisor;
 
 /// The signals that are not forwarded to the program. All others are, because most of them would
 /// end or stop the supervisor without a drain.
-const NOT_FORWARDED: [Signal; 14] = [
+const NOT_FORWARDED: [Signal; 15] = [
     // The supervisor handles these itself.
     Signal::TERM,
     Signal::INT,
     Signal::CHILD,
+    // Ctrl-Z must stop the supervisor. If it stopped only the program, that would stay registered.
+    Signal::TSTP,
     // No process can handle these.
     Signal::KILL,
     Signal::STOP,
