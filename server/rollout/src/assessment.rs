@@ -155,6 +155,7 @@ pub(crate) fn format_value(unit: MetricUnit, value: f64) -> String {
         MetricUnit::Bytes if value >= 1e6 => format!("{:.0} MB", value / 1e6),
         MetricUnit::Bytes => format!("{value:.0} bytes"),
         MetricUnit::Count => format!("{value:.0}"),
+        MetricUnit::Unspecified if value > 0.0 && value < 0.01 => format!("{value:.6}"),
         MetricUnit::Unspecified => format!("{value:.3}"),
     }
 }

@@ -43,7 +43,11 @@ impl PrometheusSettings {
     pub(super) fn of(url: Option<&str>, file: Option<&Path>) -> Result<Self, ConfigError> {
         match (url, file) {
             (None, None) => Ok(Self::default()),
-            (Some(url), None) => Err(invalid("--prometheus", url, "it needs --queries")),
+            (Some(url), None) => Err(invalid(
+                "--prometheus",
+                without_secrets(url),
+                "it needs --queries",
+            )),
             (None, Some(file)) => Err(invalid(
                 "--queries",
                 file.display().to_string(),
@@ -63,14 +67,13 @@ fn query_url(base: &str) -> Result<Uri, ConfigError> {
         matches!(url.scheme_str(), Some("http" | "https")) && !base.contains(['@', '?', '#'])
     });
     let rule = "write a URL such as http://prometheus:9090, without a user name";
-    // The value may have a password.
-    url.ok_or_else(|| {
-        invalid(
-            "--prometheus",
-            base.rsplit('@').next().unwrap_or(base),
-            rule,
-        )
-    })
+    url.ok_or_else(|| invalid("--prometheus", without_secrets(base), rule))
+}
+
+/// A URL may have a password before its host, and a token in its query.
+fn without_secrets(url: &str) -> &str {
+    let url = url.rsplit('@').next().unwrap_or(url);
+    url.split('?').next().unwrap_or(url)
 }
 
 fn read(path: &Path) -> Result<Queries, ConfigError> {

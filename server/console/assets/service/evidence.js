@@ -90,7 +90,7 @@ function signalRows({ name, answer, message, metrics }, shown) {
 
 /** @param {Metric} metric */
 function metricRow({ name, unit, canary, control, threshold, is_beyond: isOver }) {
-  const [own, ...others] = [canary, control, threshold].map((value) => (value === null ? NOTHING : UNITS[unit]?.(value) ?? value.toFixed(3)));
+  const [own, ...others] = [canary, control, threshold].map((value) => (value === null ? NOTHING : UNITS[unit]?.(value) ?? value.toFixed(value > 0 && value < 0.01 ? 6 : 3)));
   return h('tr', { key: name },
     h('th', { scope: 'row' }, name, isOver && h('span.over', {}, ' beyond the threshold')),
     h('td', { class: isOver && 'over' }, own),

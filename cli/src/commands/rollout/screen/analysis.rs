@@ -120,6 +120,9 @@ fn cells(metric: &Metric) -> [Cell; 4] {
         }
         (Some(bytes @ 1e6..), MetricUnit::Bytes) => format!("{:.0} MB", bytes / 1e6),
         (Some(bytes), MetricUnit::Bytes) => format!("{} B", format_count(bytes as u64)),
+        (Some(value), MetricUnit::Unspecified) if value > 0.0 && value < 0.01 => {
+            format!("{value:.6}")
+        }
         (Some(value), MetricUnit::Unspecified) => format!("{value:.3}"),
     };
     [
