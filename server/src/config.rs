@@ -22,7 +22,7 @@ use crate::auth::tls_settings::TlsSettings;
 use crate::config::addresses::{advertised, joined, parse_peers};
 use crate::config::error::{ConfigError, invalid};
 use crate::instances::lease::LeaseSettings;
-use crate::monitor::webhook::sender::WebhookSettings;
+use crate::monitor::webhook::http_request::WebhookSettings;
 use crate::net::addresses::Listeners;
 use crate::raft::config::DEFAULT_ELECTION_TIMEOUT;
 use crate::raft::membership::VOTERS_MAX;

@@ -12,14 +12,13 @@ use trimtab_rollout::Controller;
 
 use self::background::Recorded;
 use self::timeline::Timeline;
-use self::webhook::sender::Sender;
+use self::webhook::http_request::Sender;
 use crate::callers::Callers;
 use crate::cluster::Cluster;
 use crate::instances::Instances;
 use crate::net::Net;
 use crate::tasks::{Supervisor, TaskFailures};
 
-mod acks;
 mod alarm_tracker;
 pub(crate) mod alarms;
 mod background;
@@ -41,6 +40,7 @@ mod sources;
 mod stored_state;
 pub mod timeline;
 pub(crate) mod unsupported_settings;
+mod wait_for_acks;
 pub mod webhook;
 
 /// The handle of this part.

@@ -30,7 +30,7 @@ use crate::config::Config;
 use crate::instances::Instances;
 use crate::monitor::Monitor;
 use crate::monitor::timeline::Timeline;
-use crate::monitor::webhook::sender::{Sender, WebhookError};
+use crate::monitor::webhook::http_request::{Sender, WebhookError};
 use crate::net::addresses::Listeners;
 use crate::net::admission::connection::Admission;
 use crate::net::admission::memory_overload;

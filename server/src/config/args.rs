@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Deserialize;
 
-use crate::monitor::webhook::sender::BodyFormat;
+use crate::monitor::webhook::http_request::BodyFormat;
 
 use super::eureka::ServicePattern;
 

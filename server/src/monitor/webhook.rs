@@ -3,7 +3,7 @@
 //! The events of one subject are sent in order. A subject whose event fails delays no other one.
 
 mod event;
-pub mod sender;
+pub mod http_request;
 mod test_event;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +19,7 @@ use trimtab_registry::command::Command;
 use self::event::Event;
 use crate::monitor::Monitor;
 use crate::monitor::alarm_tracker::AlarmTracker;
-use crate::monitor::webhook::sender::Sender;
+use crate::monitor::webhook::http_request::Sender;
 use crate::tasks::{joined, ticks};
 use crate::wall_clock;
 

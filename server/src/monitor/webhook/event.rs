@@ -12,7 +12,7 @@ use crate::convert;
 use crate::monitor::alarm_tracker::{AlarmKey, AlarmTracker, Change};
 use crate::monitor::describe_rollout::describe;
 use crate::monitor::overview::RegistryStatus;
-use crate::monitor::webhook::sender::Message;
+use crate::monitor::webhook::http_request::Message;
 
 /// The time after the first failures by which the callers of all dependencies have reported.
 const CAUSE_KNOWN_SECONDS: i64 = 3;

@@ -5,7 +5,7 @@ use tonic::Status;
 use trimtab_proto::v1::TestWebhookResponse;
 
 use crate::monitor::Monitor;
-use crate::monitor::webhook::sender::Message;
+use crate::monitor::webhook::http_request::Message;
 use crate::wall_clock;
 
 impl Monitor {
