@@ -148,8 +148,8 @@ impl ServiceWatch {
     }
 
     /// Returns the next change. The first call returns the current state. Fails over to other
-    /// replicas. It is cancel safe: if the future is dropped, no change is lost and the stream stays
-    /// open.
+    /// replicas. It is cancel safe: if the future is dropped, no change is lost and the stream
+    /// stays open.
     ///
     /// # Errors
     /// The errors of [`AdminClient`](crate::AdminClient), if no replica answered before the

@@ -127,7 +127,7 @@ async fn until_unused(
             WatchEvent::Absent { .. } => return Ok(()),
             WatchEvent::Staleness { .. } => continue,
         };
-        // The policy can forbid calls to a dark group, so it does not show that the calls stay here.
+        // The policy can forbid calls to a dark group, and the calls then leave the region.
         let is_local = |group: &&Group| {
             !matches!(
                 group.state(),
