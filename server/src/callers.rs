@@ -139,9 +139,11 @@ impl Callers {
         );
         let (health, stop) = (cluster.raft.health(), cluster.stop.clone());
         let revoked = tls.map(|tls| tls.credentials.revoked());
+        let connected = Arc::clone(&callers.connected);
+        let on_change = move || connected.expect_search(started.elapsed());
         tasks.self_stopping(
             "watch-streams",
-            Arc::clone(&callers.server_state).run(health, revoked, stop),
+            Arc::clone(&callers.server_state).run(health, revoked, stop, on_change),
         );
         callers
     }

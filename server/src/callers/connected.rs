@@ -16,6 +16,7 @@ use self::in_flight::CallsByGroup;
 use crate::callers::connected::acked_revisions::{AckedRevisions, CallerCount};
 use crate::callers::counts::{CallerCounts, Origin};
 use crate::callers::eureka::EurekaCallers;
+use crate::callers::wait_after_loss::CLIENTS_RETURN_WITHIN;
 use crate::sparse_map;
 
 pub mod acked_revisions;
@@ -87,6 +88,8 @@ struct Table {
     broken: HashMap<ConnectionId, Caller>,
     /// When they broke, the earliest first, with the identity of their client.
     broke_at: VecDeque<(Duration, ConnectionId, Option<Identity>)>,
+    /// None of them is forgotten before this time.
+    keeps_broken_until: Duration,
     /// The sum of [`Caller::entries`] in `broken`, by identity.
     broken_entries: HashMap<Option<Identity>, usize>,
     /// The acknowledged revisions of `callers` and `broken`.
@@ -117,6 +120,7 @@ impl Table {
     fn forget_broken(&mut self, now: Duration) {
         while let Some((since, ..)) = self.broke_at.front()
             && now.saturating_sub(*since) >= BACK_WITHIN
+            && now >= self.keeps_broken_until
             && let Some((_, connection, identity)) = self.broke_at.pop_front()
         {
             if let Some(caller) = self.broken.remove(&connection) {
@@ -325,6 +329,14 @@ impl ConnectedCallers {
         }
         drop(table);
         self.notify();
+    }
+
+    /// This replica has lost its leader, or has just found one again. Callers that have left it for
+    /// that reason may have to try all replicas, so they get as long as those of a lost replica.
+    pub fn expect_search(&self, now: Duration) {
+        let mut table = self.lock();
+        table.forget_broken(now);
+        table.keeps_broken_until = now + CLIENTS_RETURN_WITHIN;
     }
 
     /// The replica refused or closed a stream of a caller, because it is overloaded. Commands then

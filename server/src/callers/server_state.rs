@@ -35,12 +35,14 @@ pub(crate) struct Subscription {
 }
 
 impl ServerState {
-    /// Updates the state until the replica stops.
+    /// Updates the state until the replica stops. Calls `on_change` when the replica is cut off,
+    /// and when that ends.
     pub async fn run(
         self: Arc<ServerState>,
         mut health: watch::Receiver<Health>,
         mut revoked: Option<watch::Receiver<HashSet<Identity>>>,
         stop: CancellationToken,
+        on_change: impl Fn(),
     ) {
         loop {
             tokio::select! {
@@ -51,7 +53,9 @@ impl ServerState {
                 Some(Ok(())) = async { Some(revoked.as_mut()?.changed().await) } => {}
             }
             let now = health.borrow_and_update().is_cut_off();
-            self.is_cut_off.store(now, Ordering::Release);
+            if self.is_cut_off.swap(now, Ordering::AcqRel) != now {
+                on_change();
+            }
             self.notify_all();
         }
         self.is_stopping.store(true, Ordering::Release);

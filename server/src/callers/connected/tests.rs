@@ -59,6 +59,18 @@ fn caller_with_broken_stream_counts_for_three_seconds() {
 }
 
 #[test]
+fn caller_that_leaves_a_replica_without_a_leader_counts_for_8_seconds() {
+    let (callers, at) = (ConnectedCallers::default(), Duration::from_secs);
+    let catalog = ServiceName::parse("catalog").unwrap();
+    let connection = callers.connect("w".to_owned(), "web".to_owned(), String::new());
+    callers.subscribe(connection, catalog.clone());
+    callers.expect_search(at(10));
+    callers.broke(at(10), connection, None);
+    let known = [17, 18].map(|second| callers.confirmations(at(second), &catalog).len());
+    assert_eq!(known, [1, 0]);
+}
+
+#[test]
 fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
     let callers = ConnectedCallers::default();
     let catalog = service("catalog");
