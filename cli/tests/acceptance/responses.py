@@ -4,7 +4,7 @@ import subprocess
 import sys
 import threading
 import time
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 from stage import NEW, OLD, ROOT, free_addresses, require
@@ -40,7 +40,7 @@ def flask_cors(stage):
             try:
                 get(stage, connection, "/public/widget", origin="https://blog.example")
                 get(stage, connection, "/cart", origin="https://shop.example")
-            except OSError:
+            except (OSError, HTTPException):
                 connection.close()
             time.sleep(0.1)
 
