@@ -92,6 +92,8 @@ test('the release at the end of a chain comes first, and its symptoms follow', a
   const front = page.getByRole('article', { name: 'a-front' });
   await front.getByText(/The likely cause is stock, which it calls through cart/).waitFor();
   await front.getByText('Affected').waitFor();
+  // Another caller reports the calls to stock, so its own alarm can begin a second later.
+  await page.getByRole('article', { name: 'stock' }).getByText(/calls to stock fail/).waitFor();
   assert.equal(await page.getByRole('article').first().getAttribute('aria-label'), 'stock');
   await front.getByRole('button', { name: /Roll back.*v4/ }).click();
   await page.getByRole('dialog').getByText(/stock/).first().waitFor();
