@@ -84,8 +84,10 @@ impl World {
                 let calls = CALLS_PER_REPORT * u64::from(weight) / u64::from(WHOLE);
                 let release = (service.name().clone(), group.clone());
                 let failing = self.ledger.rollouts.failing(&release);
-                let errors = calls * (failing + shared).min(100) / 100;
                 let made = self.ledger.rollouts.calls.entry(release).or_default();
+                // The total is rounded, because 4% of the few calls in one report would be 0.
+                let errors_in = |calls| calls * (failing + shared).min(100) / 100;
+                let errors = errors_in(made.all + calls) - errors_in(made.all);
                 made.all += calls;
                 made.healthy += if failing == 0 { calls } else { 0 };
                 let subject = Subject {
