@@ -25,6 +25,35 @@ use crate::model::route::{BasisPoints, WHOLE};
 use crate::model::state::Registry;
 
 impl Registry {
+    /// Checks that the leader can make the next step of a rollout now.
+    ///
+    /// # Errors
+    /// The reason for which the move would be refused. Usually a group is too small.
+    pub fn check_next_step(&self, rollout: &Rollout) -> Result<(), Finding> {
+        self.check_step(rollout, rollout.next_step())
+    }
+
+    /// As [`Self::check_next_step`], for the step with this index.
+    ///
+    /// # Errors
+    /// The reason for which the move would be refused.
+    pub fn check_step(&self, rollout: &Rollout, step: u32) -> Result<(), Finding> {
+        self.check_capacity(rollout, step)?;
+        // A canary can have more calls than its first step gives it. Then the controls gain weight.
+        self.check_weights(rollout, step)
+            .map_err(|refusal| Finding::new(Cause::ControlTooSmall, refusal.to_string()))
+    }
+
+    /// Plans the weights of a step as the move does. If a check allowed more than the move, the
+    /// leader would repeat a refused move for ever, and the rollout would show no reason.
+    fn check_weights(&self, rollout: &Rollout, step: u32) -> Result<(), Rejection> {
+        rollout.canaries.iter().try_for_each(|canary| {
+            self.plan_share(canary, rollout.plan.share(step), &Change::default())
+                .map(drop)
+                .map_err(without_min_ready)
+        })
+    }
+
     /// Checks that the leader can roll back all canaries of a rollout now. Unlike a person, it does
     /// not give calls to a control whose instances are all SUSPECT.
     ///
@@ -48,10 +77,7 @@ impl Registry {
         let may = rollout.is_live() || rollout.can_step_back && self.keeps_controls(rollout);
         let step = rollout.step_back_target();
         let step = step.filter(|_| may).ok_or(RolloutRefusal::Changed)?;
-        for canary in &rollout.canaries {
-            let planned = self.plan_share(canary, rollout.plan.share(step), &Change::default());
-            planned.map_err(without_min_ready)?;
-        }
+        self.check_weights(rollout, step)?;
         Ok(step)
     }
 

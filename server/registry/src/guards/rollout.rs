@@ -59,19 +59,9 @@ impl Registry {
         }
     }
 
-    /// Checks that all groups have enough ready capacity for the next step of a rollout.
-    ///
-    /// # Errors
-    /// The first group that is too small.
-    pub fn check_next_step(&self, rollout: &Rollout) -> Result<(), Finding> {
-        self.check_step(rollout, rollout.next_step())
-    }
-
-    /// As [`Self::check_next_step`], for the step with this index.
-    ///
-    /// # Errors
-    /// The first group that is too small.
-    pub fn check_step(&self, rollout: &Rollout, step: u32) -> Result<(), Finding> {
+    /// Checks that all groups have enough ready capacity for a step of a rollout. The error names
+    /// the first group that is too small.
+    pub(crate) fn check_capacity(&self, rollout: &Rollout, step: u32) -> Result<(), Finding> {
         let share = rollout.plan.share(step);
         for canary in &rollout.canaries {
             let Some(service) = self.service(&canary.service) else {

@@ -133,6 +133,35 @@ fn move_of_another_term_or_from_an_earlier_state_is_refused() {
     assert_eq!(world.stage(), "rolled back: v1=10000");
 }
 
+/// A canary can have more calls than the first step gives it, so that this step raises the control.
+#[test]
+fn first_step_waits_with_a_reason_if_the_control_cannot_take_its_share() {
+    let mut world = World::with(&[("v1", 4), ("v2", 4)]);
+    world.grow("t", "v1", 200);
+    world.grow("t", "v2", 1);
+    world.shift(canary("v2", 5_000)).unwrap();
+    world.ask(&start(&[("s", "v2"), ("t", "v2")])).unwrap();
+    world.remove("s", &["v1-0", "v1-1"]);
+    world.register("t", "v2", "late");
+
+    world.refused(&world.move_to(Move::Advance));
+    let reason = world
+        .registry
+        .check_next_step(&world.rollout())
+        .unwrap_err();
+    assert_eq!(reason.cause, Cause::ControlTooSmall);
+    assert!(
+        reason
+            .message
+            .starts_with("group v1 of service s is not ready for 99%"),
+        "{reason:?}"
+    );
+
+    world.grow("s", "v1", 4);
+    world.moved(Move::Advance);
+    assert_eq!(world.stage(), "progressing: v1=9900 v2=100");
+}
+
 #[test]
 fn steps_wait_for_the_capacity_of_the_canary() {
     let mut world = World::with(&[("v1", 10), ("v2", 2)]);

@@ -119,7 +119,7 @@ impl Registry {
             checkpoint: Bytes::new(),
         };
         done.events.extend(self.note_state(at, &rollout, change));
-        match self.check_next_step(&rollout) {
+        match self.check_capacity(&rollout, 0) {
             Err(finding) => rollout.finding = finding,
             // A route changes at most once at one revision. After a replacement, the leader makes
             // the first step.
