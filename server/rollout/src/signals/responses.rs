@@ -89,6 +89,27 @@ struct State {
     step: StepTotals,
     #[prost(message, repeated, tag = "2")]
     traits: Vec<StoredTrait>,
+    /// Without these, a new leader would roll back to a broken control before it has samples.
+    #[prost(message, repeated, tag = "3")]
+    lost_by_control: Vec<LostTrait>,
+}
+
+/// A trait that the control has lost in one kind of response, and that the canary still has.
+#[derive(Clone, PartialEq, Message)]
+struct LostTrait {
+    #[prost(string, tag = "1")]
+    method: String,
+    #[prost(uint32, tag = "2")]
+    status: u32,
+    #[prost(string, tag = "3")]
+    name: String,
+    /// The recent samples of each release that lack the trait.
+    #[prost(message, required, tag = "4")]
+    canary: Tally,
+    #[prost(message, required, tag = "5")]
+    control: Tally,
+    #[prost(message, required, tag = "6")]
+    part_of_calls: Tally,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -162,25 +183,39 @@ impl Comparison for Responses {
                 count,
             }
         });
-        let (step, traits) = (self.step.clone(), traits.collect());
-        State { step, traits }.encode_to_vec()
+        let state = State {
+            step: self.step.clone(),
+            traits: traits.collect(),
+            lost_by_control: self.lost_by_control().collect(),
+        };
+        state.encode_to_vec()
     }
 }
 
 impl Responses {
     pub(super) fn new(weight: f64, settings: Settings, state: &[u8]) -> Self {
-        let State { step, traits } = State::decode(state).unwrap_or_default();
+        let state = State::decode(state).unwrap_or_default();
         let mut kinds = BTreeMap::new();
-        for stored in traits {
+        for stored in state.traits {
             let kind = kinds.entry((stored.method, Status::from_number(stored.status)));
             (kind.or_insert_with(Kind::new).traits).insert(stored.name, stored.count);
+        }
+        for lost in state.lost_by_control {
+            let kind = kinds.entry((lost.method, Status::from_number(lost.status)));
+            let kind = kind.or_insert_with(Kind::new);
+            // Only a trait with a count is compared again, and so can recover.
+            let count = kind.traits.entry(lost.name.clone());
+            count.or_insert_with(|| kind.never_lost.clone());
+            kind.recent
+                .insert(lost.name, Sides::new(lost.canary, lost.control));
+            kind.part_of_calls = lost.part_of_calls;
         }
         Self {
             weight,
             settings,
             kinds,
             outliers: Outliers::default(),
-            step,
+            step: state.step,
             methods: BTreeMap::new(),
         }
     }
@@ -229,24 +264,34 @@ impl Responses {
         }
     }
 
-    /// Finds the methods in which the control has lost a trait that the canary still has.
+    /// Sums up the traits that the control has lost.
     fn control_loss(&self, context: &Context<'_>) -> Option<ControlLoss> {
-        let mut loss = None;
-        for ((method, _), kind) in &self.kinds {
-            let lost = kind.recent.iter().find(|(_, lacking)| {
+        let first = self.lost_by_control().next()?;
+        let parts = self
+            .lost_by_control()
+            .filter_map(|lost| Some(lost.control.mean()? * lost.part_of_calls.mean()?));
+        Some(ControlLoss {
+            part: parts.sum(),
+            message: describe::loss_of_control(context, &first.method, &first.name),
+        })
+    }
+
+    /// Returns at most one trait for each kind of response, so that no call counts twice.
+    fn lost_by_control(&self) -> impl Iterator<Item = LostTrait> {
+        self.kinds.iter().filter_map(|((method, status), kind)| {
+            let (name, lacking) = kind.recent.iter().find(|(_, lacking)| {
                 let Sides { canary, control } = lacking.map(Tally::to_rate);
                 control.is_worse(canary, LOST_BY_CONTROL)
-            });
-            if let Some((name, lacking)) = lost {
-                let loss = loss.get_or_insert_with(|| ControlLoss {
-                    part: 0.0,
-                    message: describe::loss_of_control(context, method, name),
-                });
-                loss.part += lacking.control.mean().unwrap_or(0.0)
-                    * kind.part_of_calls.mean().unwrap_or(0.0);
-            }
-        }
-        loss
+            })?;
+            Some(LostTrait {
+                method: method.clone(),
+                status: status.number(),
+                name: name.clone(),
+                canary: lacking.canary,
+                control: lacking.control,
+                part_of_calls: kind.part_of_calls,
+            })
+        })
     }
 
     /// The traits that any sample has lacked. The one with most evidence is first.

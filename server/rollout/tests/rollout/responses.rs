@@ -108,6 +108,16 @@ impl Call {
 }
 
 fn run(calls_per_second: u32, ignore: &[&str], seed: u64, change: fn(&mut Call)) -> End {
+    run_with_elections(calls_per_second, ignore, seed, change, |_| false)
+}
+
+fn run_with_elections(
+    calls_per_second: u32,
+    ignore: &[&str],
+    seed: u64,
+    change: fn(&mut Call),
+    is_election: fn(Moment) -> bool,
+) -> End {
     let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
     let mut interval = |log: &Log, at: Moment| {
         let (mut load, instances) = (ServiceLoad::default(), [log.group("v1"), log.group("v2")]);
@@ -141,8 +151,12 @@ fn run(calls_per_second: u32, ignore: &[&str], seed: u64, change: fn(&mut Call))
         ignore: ignore.iter().map(|name| (*name).to_owned()).collect(),
         ..Plan::default()
     };
-    Run::start(Log::new(&["s"], 3), plan, 240, &mut interval)
-        .finish(0.0, |run, at| interval(&run.log, at))
+    Run::start(Log::new(&["s"], 3), plan, 240, &mut interval).finish(0.0, |run, at| {
+        if is_election(at) {
+            run.elect();
+        }
+        interval(&run.log, at)
+    })
 }
 
 /// Each of some seeds must end in this state, with this text in its message.
@@ -238,6 +252,22 @@ fn canary_is_not_rolled_back_to_a_control_that_sends_errors_with_the_status_200(
             call.row.status = Status::http(500);
         }
     });
+}
+
+#[test]
+fn new_leader_knows_that_the_control_has_lost_a_trait() {
+    let change = |call: &mut Call| {
+        break_control(call);
+        if call.is_canary && call.at.minute > 9.0 && call.draws[0] < 0.05 {
+            call.row.status = Status::http(500);
+        }
+    };
+    for seed in 0..3 {
+        let end = run_with_elections(20, &[], seed, change, |at| {
+            (20.0..22.0).contains(&at.minute)
+        });
+        assert_eq!(end.state, State::Held, "{end:?}");
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 use trimtab_registry::command::{Command, MoveRollout};
-use trimtab_registry::rollout::{Move, NotificationKind, Plan, State};
+use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
 use trimtab_rollout::Judge;
 
 use crate::registry::Log;
@@ -118,6 +118,13 @@ impl Run {
         };
         let judge = Judge::new(&rollout, &history);
         Run { log, judge, end }
+    }
+
+    /// Replaces the judge with that of a new leader, which knows only the checkpoint.
+    pub(crate) fn elect(&mut self) {
+        let mut rollout = Rollout::clone(&self.log.rollout());
+        rollout.checkpoint = self.judge.checkpoint().encode_to_vec().into();
+        self.judge = Judge::new(&rollout, &History::default());
     }
 
     /// The next interval.
