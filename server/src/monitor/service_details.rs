@@ -25,8 +25,6 @@ pub(crate) struct ServiceDetails {
     /// A loss of instances in the only group with weight: its capacity before, and the time since
     /// the last instance stopped sending keepalives.
     pub(crate) loss: Option<(u64, Duration)>,
-    /// Whether this replica has no leader.
-    pub(crate) is_cut_off: bool,
     pub(crate) stored: StoredState,
     /// The wall clock.
     pub(crate) now_ms: u64,
@@ -46,7 +44,6 @@ impl ServiceDetails {
             registers_within: monitor.cluster.registers_within(),
             loss: (monitor.callers.disruptions.loss(now, service))
                 .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
-            is_cut_off: monitor.cluster.possibly_stale(),
             mass_expiries,
             contested_ids: monitor.instances.keepalives.contested(service),
             stored,

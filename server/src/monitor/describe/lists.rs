@@ -1,0 +1,194 @@
+//! The lists that only the description of a single service has: instances, callers and statuses
+//! (pure).
+
+use std::time::Duration;
+
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_proto::calls::Outcome;
+use trimtab_proto::internal::v1::CallerAck;
+use trimtab_proto::v1::{DescribeResponse, InstanceDetail, ThirdPartyCaller};
+use trimtab_registry::instance::Instance;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::view::ServiceView;
+
+use super::Facts;
+use crate::callers::cluster_acks::ClusterAcks;
+use crate::convert;
+use crate::monitor::service_details::ServiceDetails;
+use crate::monitor::{callers_behind, unsupported_settings};
+
+const THIRD_PARTY_CALLERS_MAX: usize = 100;
+const STATUSES_MAX: usize = 10;
+
+/// Adds the lists to a description. `part_of` returns the release to which a caller belongs.
+pub(in crate::monitor) fn add(
+    described: &mut DescribeResponse,
+    view: &ServiceView,
+    details: &ServiceDetails,
+    facts: &Facts,
+    part_of: impl Fn(&CallerAck) -> String,
+) {
+    let load = facts.load.of(&view.service);
+    for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
+        let in_flight = facts.callers.in_flight(&view.service, group);
+        let calls = in_flight.iter().map(|(_, calls)| *calls);
+        status.in_flight = calls.fold(0, u64::saturating_add);
+        if let Some(table) = load.tables.get(&Some(group.clone())) {
+            status.statuses = table.statuses(|outcome| outcome != Outcome::Success);
+            status.statuses.truncate(STATUSES_MAX);
+        }
+    }
+    let instances = view.instances.iter();
+    described.instances = instances.map(|instance| detail(instance, load)).collect();
+    described.drained.clone_from(&details.stored.drained);
+
+    let all = Vec::from_iter(facts.callers.callers_of(&view.service));
+    described.unsupported = unsupported_settings::list(&view.route, &all);
+    described
+        .unreachable_replicas
+        .clone_from(&facts.acks.unreachable);
+    let behind = callers_behind::list(&facts.acks, &details.stored.changes);
+    described.callers_behind = callers_behind::messages(&behind);
+    let third_party = third_party_callers(&view.service, &facts.callers);
+    described.third_party_callers_total = third_party.len() as u32;
+    described.third_party_callers = third_party
+        .into_iter()
+        .take(THIRD_PARTY_CALLERS_MAX)
+        .map(|caller| third_party_caller(caller, part_of(caller)))
+        .collect();
+}
+
+/// Callers that use xDS or DNS: first those that rejected a response, then the furthest behind.
+pub(super) fn third_party_callers<'a>(
+    service: &ServiceName,
+    cluster: &'a ClusterAcks,
+) -> Vec<&'a CallerAck> {
+    let third_party = |caller: &&CallerAck| !caller.kind.is_empty();
+    let mut callers: Vec<&CallerAck> = cluster.callers_of(service).filter(third_party).collect();
+    let is_named = |caller: &CallerAck| !caller.caller_id.is_empty();
+    callers.sort_by_key(|caller| {
+        (
+            !is_named(caller),
+            caller.refusal.is_empty(),
+            caller.revision,
+        )
+    });
+    callers
+}
+
+fn third_party_caller(caller: &CallerAck, part_of: String) -> ThirdPartyCaller {
+    ThirdPartyCaller {
+        part_of,
+        caller_id: caller.caller_id.clone(),
+        kind: caller.kind.clone(),
+        name: caller.name.clone(),
+        replica_id: caller.replica,
+        revision: caller.revision,
+        refusal: caller.refusal.clone(),
+    }
+}
+
+fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
+    let of_group = load.instances.get(instance.group());
+    let faults = of_group.and_then(|instances| instances.get(instance.id()));
+    let has_lease = instance.origin().is_none();
+    let ttl = Duration::from_millis(instance.ttl().as_millis());
+    let not_ready = instance.not_ready.as_deref();
+    let reason = match not_ready {
+        Some(_) if has_lease && instance.suspect_since().is_some() => "its keepalives have stopped",
+        Some(not_ready) => not_ready.reason.as_str(),
+        None if instance.is_torn_down => "its group is being torn down",
+        None => "",
+    };
+    InstanceDetail {
+        not_ready_reason: reason.to_owned(),
+        not_ready_since: not_ready.map(|not_ready| convert::timestamp(not_ready.since_ms)),
+        errors: faults.map_or(0, |faults| faults.errors),
+        instance: Some(convert::instance(instance)),
+        lease: if has_lease { instance.lease.0 } else { 0 },
+        ttl: has_lease.then(|| convert::duration(ttl)),
+        origin: instance.origin().map(convert::origin),
+        drained_by_operator: instance.force_drained,
+        capacity_override: instance
+            .capacity_override
+            .map_or(0, |capacity| capacity.get()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::callers::views::fallback::testing::Catalog;
+    use crate::monitor::describe::{ServiceFacts, ServiceState, describe};
+
+    fn with_callers(callers: ClusterAcks) -> DescribeResponse {
+        let view = Catalog::with(&[("v1", 1)]).view();
+        let facts = Facts {
+            acks: callers.acks(&[Catalog::name()], view.route_revision.0),
+            callers,
+            ..Facts::default()
+        };
+        let service = ServiceFacts {
+            name: Catalog::name(),
+            state: ServiceState::Routed(view.clone()),
+            details: ServiceDetails::default(),
+        };
+        let mut described = describe(&service, &facts);
+        add(&mut described, &view, &service.details, &facts, |_| {
+            String::new()
+        });
+        described
+    }
+
+    fn caller(id: &str, kind: &str, revision: u64, refusal: &str) -> CallerAck {
+        CallerAck {
+            caller_id: id.to_owned(),
+            name: format!("web-{id}"),
+            replica: 1,
+            kind: kind.to_owned(),
+            revision,
+            refusal: refusal.to_owned(),
+            service: Catalog::name().to_string(),
+            ..CallerAck::default()
+        }
+    }
+
+    #[test]
+    fn third_party_callers_with_rejections_come_first() {
+        let mut cluster = ClusterAcks::default();
+        let grpc = "gRPC Go 1.80";
+        for caller in [
+            caller("a", "", 1, ""),
+            caller("b", grpc, 9, ""),
+            caller("c", grpc, 3, ""),
+            caller("d", grpc, 7, "no such policy"),
+        ] {
+            cluster.add_ack(caller);
+        }
+        let described = with_callers(cluster);
+        let ids = described
+            .third_party_callers
+            .iter()
+            .map(|caller| caller.caller_id.as_str());
+        assert_eq!(ids.collect::<Vec<_>>(), ["d", "c", "b"]);
+        assert_eq!(
+            (described.callers, described.third_party_callers_total),
+            (4, 3)
+        );
+        let alarm = "1 of the callers reject updates and keep their last configuration; \
+                     \"web-d (gRPC Go 1.80)\": \"no such policy\"";
+        assert_eq!(described.alarms[0].message, alarm);
+    }
+
+    #[test]
+    fn number_of_third_party_callers_is_limited() {
+        let mut cluster = ClusterAcks::default();
+        for number in 0..150 {
+            let caller = caller(&number.to_string(), "envoy 1.40", 1, "");
+            cluster.add_ack(caller);
+        }
+        let described = with_callers(cluster);
+        assert_eq!(described.third_party_callers.len(), THIRD_PARTY_CALLERS_MAX);
+        assert_eq!(described.third_party_callers_total, 150);
+    }
+}

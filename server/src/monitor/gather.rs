@@ -1,0 +1,233 @@
+//! Gathers the state of services from the registry and from all replicas.
+//!
+//! Each status comes from here: that of one service, the list of all, the console and the metrics.
+//! So they cannot disagree about an alarm. `describe.rs` turns the facts into a description.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tonic::Status;
+use trimtab_load::service_load::ClusterLoad;
+use trimtab_proto::SERVICES_PER_PAGE_MAX;
+use trimtab_proto::internal::v1::TablePeriod;
+use trimtab_proto::v1::{
+    DescribeAllRequest, DescribeAllResponse, DescribeRequest, DescribeResponse, MassExpiry,
+};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::service::Service;
+use trimtab_registry::state::Registry;
+
+use crate::convert;
+use crate::errors::from_invalid;
+use crate::monitor::Monitor;
+use crate::monitor::alarms::{self, certificates, other_replicas};
+use crate::monitor::describe::{Facts, ServiceFacts, ServiceState, describe, lists};
+use crate::monitor::service_details::ServiceDetails;
+use crate::monitor::stored_state::StoredState;
+use crate::raft::transport::query::ASK_TIMEOUT;
+use crate::wall_clock;
+
+/// The services of one gathering.
+#[derive(Clone)]
+enum Scope {
+    /// The replicas name each caller, and send the calls by method and status.
+    One(ServiceName),
+    /// The replicas only count callers and calls, because the lists of many services are too large.
+    Page { after: String, limit: usize },
+}
+
+impl Monitor {
+    /// Describes one service, with its instances and callers.
+    ///
+    /// # Errors
+    /// UNAVAILABLE while this replica has not caught up. NOT_FOUND if the service has no route.
+    pub(crate) async fn describe(
+        &self,
+        request: DescribeRequest,
+    ) -> Result<DescribeResponse, Status> {
+        let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
+        let facts = self.gather(Scope::One(name.clone())).await?;
+        let [
+            service @ ServiceFacts {
+                state: ServiceState::Routed(view),
+                details,
+                ..
+            },
+        ] = facts.services.as_slice()
+        else {
+            return Err(self.cluster.unknown_service(&name));
+        };
+        let _describing = self.describing.lock().await;
+        let mut described = describe(service, &facts);
+        lists::add(&mut described, view, details, &facts, |caller| {
+            self.callers.part_of(caller)
+        });
+        for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
+            let left = self
+                .instances
+                .keepalives
+                .drain_left(&(name.clone(), group.clone()));
+            status.streams_end_within = left.map(convert::duration);
+        }
+
+        let own = alarms::replica::for_services(self, facts.possibly_stale);
+        described.alarms.splice(0..0, own);
+        // Without a quorum, one alarm about that is enough.
+        if !facts.possibly_stale {
+            described.warnings = facts.acks.warnings().collect();
+            described
+                .alarms
+                .extend(alarms::callers::unknown(facts.acks.reasons_to_wait));
+        }
+        let silent = &facts.of_replicas.silent_sources;
+        described
+            .alarms
+            .extend(alarms::sources::of_service(view, silent, facts.now_ms));
+        alarms::sort(&mut described.alarms);
+        Ok(DescribeResponse {
+            possibly_stale: facts.possibly_stale,
+            rollout: facts.live_rollout.or(described.rollout),
+            ..described
+        })
+    }
+
+    /// Describes one page of the services, without their instances and callers.
+    ///
+    /// # Errors
+    /// UNAVAILABLE while this replica has not caught up.
+    pub(crate) async fn describe_all(
+        &self,
+        DescribeAllRequest { after, limit }: DescribeAllRequest,
+    ) -> Result<DescribeAllResponse, Status> {
+        let limit = match limit {
+            0 => SERVICES_PER_PAGE_MAX,
+            limit => limit.min(SERVICES_PER_PAGE_MAX),
+        } as usize;
+        let facts = self.gather(Scope::Page { after, limit }).await?;
+
+        let mut alarms = alarms::replica::for_services(self, facts.possibly_stale);
+        if !facts.possibly_stale {
+            let reasons = facts
+                .acks
+                .warnings()
+                .chain(facts.acks.reasons_to_wait.clone());
+            alarms.extend(alarms::callers::unknown(reasons));
+        }
+        let silent = facts.of_replicas.silent_sources.iter();
+        alarms.extend(silent.flat_map(|source| alarms::sources::silent(source, facts.now_ms)));
+        alarms.extend(certificates::summary(
+            facts.of_replicas.certificate_severity(),
+        ));
+        alarms::sort(&mut alarms);
+        let last = facts.services.last();
+        let next = last.and_then(|last| facts.registry.services_after(last.name.as_str()).next());
+        Ok(DescribeAllResponse {
+            services: facts
+                .services
+                .iter()
+                .map(|service| describe(service, &facts))
+                .collect(),
+            more: next.is_some(),
+            possibly_stale: facts.possibly_stale,
+            alarms,
+        })
+    }
+
+    async fn gather(&self, scope: Scope) -> Result<Facts, Status> {
+        self.cluster.require_caught_up()?;
+        let (possibly_stale, now_ms) = (self.cluster.possibly_stale(), wall_clock::now_ms());
+        let selection = scope.clone();
+        // All reads use one copy, so that a route and its rollout are those of one revision.
+        let read = move |registry: &Registry| {
+            let rows = selection.services(registry).into_iter().map(|service| {
+                let stored = StoredState::of(registry, service.name(), now_ms);
+                (
+                    service.name().clone(),
+                    service.route_revision().0,
+                    (ServiceState::of(service), stored),
+                )
+            });
+            (registry.clone(), rows.collect::<(Vec<_>, Vec<_>, Vec<_>)>())
+        };
+        let (registry, (names, revisions, states)) = self.cluster.raft.read(read).await?;
+
+        let (table, with_certificates) = match &scope {
+            Scope::One(name) if names.is_empty() => return Err(self.cluster.unknown_service(name)),
+            Scope::One(_) => (TablePeriod::Recent, false),
+            // The check of certificates is slow with many clients, so only the first page has it.
+            Scope::Page { after, .. } => (TablePeriod::Unspecified, after.is_empty()),
+        };
+        let (collector, first_revision) = (&self.callers.ack_collector, revisions.first().copied());
+        let callers_and_rollout = async {
+            match &scope {
+                Scope::One(name) => tokio::join!(
+                    collector.collect(&names),
+                    self.live_rollout_of(&registry, name)
+                ),
+                Scope::Page { .. } => (collector.count(&names, revisions).await, None),
+            }
+        };
+        let ((callers, live_rollout), load, of_replicas) = tokio::join!(
+            callers_and_rollout,
+            self.callers.poll_load(Some(&names), table, ASK_TIMEOUT),
+            other_replicas::collect(self, &names, with_certificates),
+        );
+
+        // A page lists no callers, so only the revision of a single service matters here.
+        let acks = callers.acks(&names, first_revision.unwrap_or(0));
+        let mut expiries: HashMap<&str, Vec<MassExpiry>> = HashMap::new();
+        for expiry in &of_replicas.mass_expiries {
+            expiries
+                .entry(&expiry.service)
+                .or_default()
+                .push(expiry.clone());
+        }
+        let services = names
+            .into_iter()
+            .zip(states)
+            .map(|(name, (state, stored))| {
+                let expiries = expiries.remove(name.as_str()).unwrap_or_default();
+                let details = ServiceDetails::new(self, &name, stored, expiries);
+                ServiceFacts {
+                    name,
+                    state,
+                    details,
+                }
+            });
+        Ok(Facts {
+            services: services.collect(),
+            registry,
+            now_ms,
+            possibly_stale,
+            callers,
+            acks,
+            load: load.recent(),
+            of_replicas,
+            live_rollout,
+        })
+    }
+
+    /// The recent calls to some services, from the replicas that answer `within` this time.
+    pub(crate) async fn load(&self, services: &[ServiceName], within: Duration) -> ClusterLoad {
+        self.callers
+            .poll_load(Some(services), TablePeriod::Unspecified, within)
+            .await
+            .recent()
+    }
+
+    /// The parts of a service's state that are not in its view.
+    pub(super) async fn stored(&self, service: &ServiceName) -> StoredState {
+        let (name, now_ms) = (service.clone(), wall_clock::now_ms());
+        let read = move |registry: &Registry| StoredState::of(registry, &name, now_ms);
+        self.cluster.raft.read(read).await.unwrap_or_default()
+    }
+}
+
+impl Scope {
+    fn services<'a>(&'a self, registry: &'a Registry) -> Vec<&'a Service> {
+        match self {
+            Scope::One(name) => Vec::from_iter(registry.service(name)),
+            Scope::Page { after, limit } => registry.services_after(after).take(*limit).collect(),
+        }
+    }
+}
