@@ -1,7 +1,7 @@
 //! Finds the alarms that have begun or ended since the last status (pure).
 //!
-//! Alarms are computed anew for each status and are not stored. The timeline and the webhook both
-//! need their changes, and each has a tracker of its own.
+//! Alarms are computed anew for each status and are not stored. A replica has one tracker, and
+//! passes its changes to the timeline and to the webhook.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +38,14 @@ pub(crate) enum Change {
     Found,
     Began,
     Ended,
+}
+
+/// A change of an alarm, with the time of the status that showed it.
+#[derive(Clone, Debug)]
+pub(crate) struct AlarmChange {
+    pub(crate) change: Change,
+    pub(crate) alarm: Alarm,
+    pub(crate) at_ms: u64,
 }
 
 impl AlarmKey {
@@ -84,6 +92,14 @@ impl AlarmTracker {
                 .map(|ended| (Change::Ended, ended.alarm)),
         );
         changes
+    }
+
+    /// The current alarms, as they were when they began.
+    pub(crate) fn raised(&self) -> impl Iterator<Item = &Alarm> {
+        self.raised
+            .iter()
+            .flatten()
+            .map(|(_, raised)| &raised.alarm)
     }
 
     /// Sets `since` of the alarms that have none, if this tracker has seen them begin.

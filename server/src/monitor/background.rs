@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use tracing::warn;
@@ -16,7 +17,7 @@ use trimtab_registry::name::ServiceName;
 use trimtab_tls::credentials;
 
 use crate::monitor::Monitor;
-use crate::monitor::alarm_tracker::{AlarmTracker, Change};
+use crate::monitor::alarm_tracker::{AlarmChange, AlarmTracker, Change};
 use crate::monitor::alarms::certificates;
 use crate::monitor::cluster_status::own_status;
 use crate::monitor::overview::RegistryStatus;
@@ -41,6 +42,8 @@ pub(super) struct Recorded {
     /// Held while the status is gathered, so that viewers share that work.
     gathering: tokio::sync::Mutex<()>,
     alarms: Mutex<AlarmTracker>,
+    /// They get each change of `alarms`. Lock `alarms` first, so that none of them misses one.
+    subscribers: Mutex<Vec<mpsc::UnboundedSender<AlarmChange>>>,
     load: Mutex<History>,
 }
 
@@ -124,24 +127,55 @@ impl Monitor {
         }
         let mut status = self.gather_status().await?;
         let mut tracker = self.recorded.alarms.lock();
-        let alarms = status.services.iter().flat_map(|service| &service.alarms);
-        for (change, alarm) in tracker.update(status.at_ms, alarms) {
-            let kind = match change {
-                Change::Found => continue,
-                Change::Began => TimelineKind::AlarmBegan,
-                Change::Ended => TimelineKind::AlarmEnded,
-            };
-            if let Ok(service) = ServiceName::parse(&alarm.service) {
-                (self.timeline).add_alarm(&service, status.at_ms, kind, &alarm.message);
-            }
-        }
+        let changes = tracker.update(status.at_ms, status.all_alarms());
         for service in &mut status.services {
             tracker.add_start_times(&mut service.alarms);
         }
         self.publish_failing(&status);
         let status = Arc::new(status);
         self.recorded.status.store(Some(Arc::clone(&status)));
+        for (change, alarm) in changes {
+            self.publish_change(&AlarmChange {
+                change,
+                alarm,
+                at_ms: status.at_ms,
+            });
+        }
         Ok(status)
+    }
+
+    fn publish_change(&self, changed: &AlarmChange) {
+        self.recorded
+            .subscribers
+            .lock()
+            .retain(|subscriber| subscriber.send(changed.clone()).is_ok());
+        let kind = match changed.change {
+            Change::Found => return,
+            Change::Began => TimelineKind::AlarmBegan,
+            Change::Ended => TimelineKind::AlarmEnded,
+        };
+        if let Ok(service) = ServiceName::parse(&changed.alarm.service) {
+            self.timeline
+                .add_alarm(&service, changed.at_ms, kind, &changed.alarm.message);
+        }
+    }
+
+    /// Returns the current alarms as [`Change::Found`], and then each later change. The channel has
+    /// no bound, so the receiver must not wait for I/O.
+    pub(super) fn subscribe_to_alarms(&self) -> mpsc::UnboundedReceiver<AlarmChange> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        let tracker = self.recorded.alarms.lock();
+        let at_ms = self.last_status().map_or(0, |status| status.at_ms);
+        for alarm in tracker.raised().cloned() {
+            // This cannot fail, because the receiver is still here.
+            let _ = sender.send(AlarmChange {
+                change: Change::Found,
+                alarm,
+                at_ms,
+            });
+        }
+        self.recorded.subscribers.lock().push(sender);
+        receiver
     }
 
     /// Makes Envoys report the methods of the services whose calls fail, so that `status` can name

@@ -116,6 +116,12 @@ impl Monitor {
 }
 
 impl RegistryStatus {
+    /// The alarms of all services, and those of the registry.
+    pub(super) fn all_alarms(&self) -> impl Iterator<Item = &Alarm> + Clone {
+        let of_services = self.services.iter().flat_map(|service| &service.alarms);
+        of_services.chain(&self.alarms)
+    }
+
     fn has_instance_with(&self, service: &DescribeResponse, search: &str) -> bool {
         let name = service.service.parse().ok().filter(|_| search.len() >= 2);
         let found = name.and_then(|name| self.registry.service(&name));

@@ -2,11 +2,12 @@
 //!
 //! The events of one subject are sent in order. A subject whose event fails delays no other one.
 
+mod alarm_queue;
 mod event;
 pub mod http_request;
 mod test_event;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +17,9 @@ use tracing::{debug, warn};
 use trimtab_client_core::backoff::Backoff;
 use trimtab_registry::command::Command;
 
+use self::alarm_queue::AlarmQueue;
 use self::event::Event;
 use crate::monitor::Monitor;
-use crate::monitor::alarm_tracker::AlarmTracker;
 use crate::monitor::webhook::http_request::Sender;
 use crate::tasks::{joined, ticks};
 use crate::wall_clock;
@@ -32,15 +33,11 @@ const AGE_MS_MAX: u64 = 3_600_000;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The most events of one alarm that wait. An alarm can begin and end all the time.
-const QUEUED_MAX: usize = 8;
-
 /// The deliveries of one term. Dropping it ends them.
 #[derive(Default)]
 struct Deliveries {
-    alarms: AlarmTracker,
-    /// The events of alarms that wait, by subject. Those of rollouts wait in the registry.
-    queued: BTreeMap<String, VecDeque<Event>>,
+    /// The events of rollouts wait in the registry, and not here.
+    alarms: AlarmQueue,
     /// Each task returns its subject.
     tasks: JoinSet<String>,
     busy: BTreeSet<String>,
@@ -52,8 +49,13 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
         return;
     };
     let (mut ticks, mut deliveries) = (ticks(TICK), Deliveries::default());
+    // The current alarms come first, because the last leader may not have sent them.
+    let mut changes = monitor.subscribe_to_alarms();
     loop {
         ticks.tick().await;
+        while let Ok(change) = changes.try_recv() {
+            deliveries.alarms.push(change);
+        }
         for event in deliveries.next_events(monitor) {
             deliveries.busy.insert(event.subject.clone());
             deliveries
@@ -69,20 +71,10 @@ impl Deliveries {
         while let Some(subject) = self.tasks.try_join_next().and_then(joined) {
             self.busy.remove(&subject);
         }
-        let changes = monitor
-            .last_status()
-            .map(|status| event::of_alarms(&mut self.alarms, &status));
-        for event in changes.into_iter().flatten() {
-            let queue = self.queued.entry(event.subject.clone()).or_default();
-            queue.push_back(event);
-            queue.drain(..queue.len().saturating_sub(QUEUED_MAX));
-        }
-        let idle = self
-            .queued
-            .iter_mut()
-            .filter(|(subject, _)| !self.busy.contains(*subject));
-        let mut events: Vec<Event> = idle.filter_map(|(_, queue)| queue.pop_front()).collect();
-        self.queued.retain(|_, queue| !queue.is_empty());
+        let mut events = monitor.last_status().map_or_else(Vec::new, |status| {
+            self.alarms
+                .pop_due(status.at_ms, status.all_alarms(), &self.busy)
+        });
 
         let (registry, now_ms) = (monitor.cluster.raft.registry(), wall_clock::now_ms());
         for rollout in registry

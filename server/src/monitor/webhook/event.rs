@@ -2,20 +2,15 @@
 
 use serde_json::json;
 use trimtab_proto::checksum;
-use trimtab_proto::v1::{Alarm, AlarmKind, Severity};
+use trimtab_proto::v1::Alarm;
 use trimtab_registry::command::ConfirmNotification;
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Notification, NotificationKind, Rollout};
 use trimtab_registry::state::Registry;
 
-use crate::convert;
-use crate::monitor::alarm_tracker::{AlarmKey, AlarmTracker, Change};
+use crate::monitor::alarm_tracker::{AlarmKey, Change};
 use crate::monitor::describe_rollout::describe;
-use crate::monitor::overview::RegistryStatus;
 use crate::monitor::webhook::http_request::Message;
-
-/// The time after the first failures by which the callers of all dependencies have reported.
-const CAUSE_KNOWN_SECONDS: i64 = 3;
 
 #[derive(Debug)]
 pub(super) struct Event {
@@ -98,57 +93,12 @@ impl Event {
     }
 }
 
-/// Returns an event for each alarm that needs a person and has begun or ended since the last call.
-/// The first call of a term returns all such alarms, because the last leader may not have sent
-/// them.
-pub(super) fn of_alarms(tracker: &mut AlarmTracker, status: &RegistryStatus) -> Vec<Event> {
-    let of_services = status.services.iter().flat_map(|service| &service.alarms);
-    let alarms = of_services
-        .chain(&status.alarms)
-        .filter(|alarm| match alarm.kind() {
-            // The status can be from before this replica's election.
-            AlarmKind::NoLeader => false,
-            // The rollout waits for a deploy job that has ended, and has no event for that.
-            AlarmKind::CheckOverdue => true,
-            AlarmKind::CallsFail if is_new(alarm, status) => false,
-            _ => alarm.severity() == Severity::Critical,
-        });
-    let changes = tracker.update(status.at_ms, alarms).into_iter();
-    changes
-        .map(|(change, alarm)| of_alarm(change, &with_advice(alarm, status), status.at_ms))
-        .collect()
+pub(super) fn subject_of_alarm(alarm: &Alarm) -> String {
+    let key = format!("{:?}", AlarmKey::of(alarm));
+    format!("alarm-{:x}", checksum(key.as_bytes()))
 }
 
-/// An alarm is sent only once, so it must wait for the reports that show its cause. Those come from
-/// other callers, each of which reports once a second.
-fn is_new(alarm: &Alarm, status: &RegistryStatus) -> bool {
-    let now = convert::timestamp(status.at_ms);
-    alarm
-        .since
-        .is_some_and(|since| (0..CAUSE_KNOWN_SECONDS).contains(&(now.seconds - since.seconds)))
-}
-
-/// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send that
-/// one, so its advice is added here.
-fn with_advice(mut alarm: Alarm, status: &RegistryStatus) -> Alarm {
-    let mut all = status.services.iter().flat_map(|service| &service.alarms);
-    if alarm.kind() == AlarmKind::CallsFail
-        && alarm.action.is_none()
-        && let Some(other) = all.find(|other| {
-            let explains = matches!(
-                other.kind(),
-                AlarmKind::ReleaseFails | AlarmKind::InstanceFails
-            );
-            explains && other.service == alarm.service && other.action.is_some()
-        })
-    {
-        alarm.message = format!("{}. {}", alarm.message, other.message);
-        (alarm.advice, alarm.action) = (other.advice.clone(), other.action.clone());
-    }
-    alarm
-}
-
-fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
+pub(super) fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
     let service = Some(alarm.service.as_str()).filter(|service| !service.is_empty());
     let name = service.unwrap_or("the registry");
     let (kind, text) = match change {
@@ -158,8 +108,7 @@ fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
             format!("This alarm of {name} has ended. It said: {}", alarm.message),
         ),
     };
-    let key = format!("{:?}", AlarmKey::of(alarm));
-    let subject = format!("alarm-{:x}", checksum(key.as_bytes()));
+    let subject = subject_of_alarm(alarm);
     Event {
         message: Message {
             id: format!("{subject}-{at_ms}"),
