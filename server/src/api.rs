@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use crate::auth::client_connection::ClientConnection;
 use crate::callers::Callers;
 use crate::cluster::Cluster;
 use crate::instances::Instances;
+use crate::instances::writer::InstanceWriter;
 use crate::monitor::Monitor;
 use crate::net::Net;
 use crate::operations::Operations;
@@ -25,4 +27,14 @@ pub(crate) struct Parts {
     pub(crate) net: Arc<Net>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) operations: Arc<Operations>,
+}
+
+impl Parts {
+    fn writer<'a>(&'a self, client: &'a ClientConnection) -> InstanceWriter<'a> {
+        InstanceWriter {
+            cluster: &self.cluster,
+            instances: &self.instances,
+            client,
+        }
+    }
 }

@@ -19,6 +19,7 @@ mod drain_expiry;
 pub mod eureka_bridge;
 pub mod lease;
 pub mod sources;
+pub(crate) mod writer;
 
 /// The handle of this part.
 #[derive(Debug)]

@@ -31,23 +31,25 @@ static LOOKUPS: Semaphore = Semaphore::const_new(64);
 pub(crate) enum OwnHosts {
     /// The client is an operator or a replica, or uses no TLS.
     All,
+    /// The client uses Eureka's API without TLS, in a cluster with TLS.
+    None,
     /// The address from which a service connects, and the names that resolve to it.
     Only(IpAddr, Vec<String>),
 }
 
 impl OwnHosts {
-    /// Resolves the host names of `addresses`, if the client needs a proof. Skips invalid
-    /// addresses.
-    pub(crate) async fn of(client: &ClientConnection, addresses: &[&str]) -> OwnHosts {
-        if !matches!(client.subject, Subject::Role(Role::Service(_))) {
-            return OwnHosts::All;
+    /// Resolves the host names of `addresses`, if the client needs a proof.
+    pub(crate) async fn of(client: &ClientConnection, addresses: &[&Address]) -> OwnHosts {
+        match client.subject {
+            Subject::Role(Role::Service(_)) => {}
+            Subject::EurekaPlainText => return OwnHosts::None,
+            _ => return OwnHosts::All,
         }
         let ip = client.address.ip().to_canonical();
-        let valid = addresses
+        let named = addresses
             .iter()
-            .filter_map(|text| Address::parse(text).ok());
-        let named = valid.filter(|address| address.numeric().is_none());
-        let names: BTreeSet<String> = named.map(|address| host(&address).to_owned()).collect();
+            .filter(|address| address.numeric().is_none());
+        let names: BTreeSet<String> = named.map(|address| host(address).to_owned()).collect();
         let lookups = names.into_iter().take(NAMES_MAX).map(|name| async move {
             let found = timeout(LOOKUP_TIMEOUT, resolve(name.clone())).await;
             found.ok()??.contains(&ip).then_some(name)
@@ -58,7 +60,7 @@ impl OwnHosts {
 
     pub(crate) fn contains(&self, address: &Address) -> bool {
         let OwnHosts::Only(ip, names) = self else {
-            return true;
+            return matches!(self, OwnHosts::All);
         };
         match address.numeric() {
             Some(numeric) => numeric.ip() == *ip,

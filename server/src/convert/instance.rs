@@ -65,13 +65,11 @@ pub(crate) fn lease_key(lease: &v1::LeaseRef) -> Result<LeaseKey, Invalid> {
     })
 }
 
-/// Converts a registration. `tls_identity` is `registered_by`, if the instance serves TLS.
-/// `may_take` tells whether the client may take an address from other services.
+/// Converts a registration. `tls_identity` is that of the client, if the instance serves TLS. The
+/// writer of instances adds what else the client has proved.
 pub(crate) fn register(
     request: v1::RegisterRequest,
     tls_identity: Option<&str>,
-    registered_by: Identity,
-    may_take: impl Fn(&Address) -> bool,
     at_ms: u64,
 ) -> Result<RegisterBatch, Invalid> {
     let service = new_service(&request.service)?;
@@ -82,8 +80,6 @@ pub(crate) fn register(
     let others = (request.others.iter())
         .map(|other| batch_instance("others", &other.id, &other.address, other.status));
     let others = others.collect::<Result<Vec<_>, _>>()?;
-    let may_take_address =
-        may_take(&own.address) && others.iter().all(|other| may_take(&other.address));
     let spec = InstanceSpec {
         id: own.id,
         group: GroupName::parse(&wire.group).map_err(|invalid| invalid.at("instance.group"))?,
@@ -101,8 +97,8 @@ pub(crate) fn register(
         process_id: NonZeroU32::new(request.process_id),
         first_lease: (request.first_lease > 0).then_some(Revision(request.first_lease)),
         tls_identity: tls_identity.map(TlsIdentity::parse).transpose()?,
-        may_take_address,
-        registered_by,
+        may_take_address: false,
+        registered_by: Identity::default(),
     };
     let ttl = match request.ttl {
         None => Ttl::default(),

@@ -1,5 +1,7 @@
 //! The streams of sources on the leader, and which one of each source is active.
 
+pub(crate) mod writer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

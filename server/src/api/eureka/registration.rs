@@ -5,12 +5,10 @@ use std::sync::Arc;
 use tonic::Status;
 use tracing::warn;
 use trimtab_registry::command::{
-    AdjustInstance, Adjustment, Change, Command, Deregister, KnownRoute, Register, RegisterBatch,
-    SetStatus,
+    AdjustInstance, Adjustment, Change, KnownRoute, Register, RegisterBatch, SetStatus,
 };
 use trimtab_registry::instance::{self, DeclaredStatus, Instance, LeaseKey};
 use trimtab_registry::name::{InstanceId, ServiceName};
-use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Reason};
 
@@ -21,9 +19,9 @@ use super::mapping::{self, is_of_eureka};
 use crate::api::Parts;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
-use crate::auth::own_hosts::OwnHosts;
 use crate::config::eureka::{ServicePattern, any_matches};
-use crate::errors::{from_invalid, unexpected_outcome};
+use crate::errors::from_invalid;
+use crate::instances::writer::{InstanceWriter, RegistersAgain};
 use crate::wall_clock;
 
 /// Tells the drains of this API from those of operators.
@@ -82,7 +80,7 @@ impl Target<'_> {
         parts.cluster.raft.room_for(1)?;
         parts.cluster.raft.read_barrier().await?;
         let before = self.local();
-        self.check_registration(&command, before.as_deref()).await?;
+        self.check_conflicts(&command, before.as_deref())?;
         if let Some(keys) = command.instance.metadata.get(mapping::DROPPED_KEY) {
             warn!(service = %self.service, instance = %self.id, keys, "dropped invalid metadata of a Eureka instance");
         }
@@ -108,7 +106,7 @@ impl Target<'_> {
                 command.instance.first_lease =
                     same_process.as_ref().map(|before| before.address_since());
                 command.known_route = self.guess_route(&command, info).map(Box::new);
-                self.propose_registration(command).await?
+                self.grant_lease(command).await?
             }
         };
         if is_down(info.status) {
@@ -124,11 +122,7 @@ impl Target<'_> {
                 sequence: 0,
                 at_ms: wall_clock::now_ms(),
             };
-            parts
-                .cluster
-                .raft
-                .propose(Command::SetStatus(status))
-                .await?;
+            self.writer().set_status(status).await?;
         }
         self.end_earlier_drain(info).await?;
         self.forward(Forward::Change);
@@ -173,17 +167,7 @@ impl Target<'_> {
 
     pub(super) async fn deregister(&self) -> Result<(), Status> {
         let lease = self.for_change().await?.lease_key(&self.service);
-        let command = Deregister {
-            lease,
-            at_ms: wall_clock::now_ms(),
-            identity: self.client.proven()?,
-            exit_code: None,
-        };
-        self.parts()
-            .cluster
-            .raft
-            .propose(Command::Deregister(command))
-            .await?;
+        self.writer().deregister(lease, None).await?;
         self.forward(Forward::Change);
         if self
             .drain_reason()
@@ -231,11 +215,8 @@ impl Target<'_> {
         })
     }
 
-    async fn check_registration(
-        &self,
-        command: &Register,
-        before: Option<&Instance>,
-    ) -> Result<(), Status> {
+    /// Refuses a registration that would replace an instance that is not the client's own.
+    fn check_conflicts(&self, command: &Register, before: Option<&Instance>) -> Result<(), Status> {
         let (parts, new) = (self.parts(), &command.instance);
         // A client without TLS must not keep an id from one with a certificate.
         let protected =
@@ -256,37 +237,21 @@ impl Target<'_> {
         {
             return Err(self.denial("an instance with a certificate has this address"));
         }
-        if self.client.is_expired() && !self.registrar.first_minute.is_running(parts) {
-            let unchanged = before
-                .filter(|before| (before.address(), before.group()) == (&new.address, &new.group));
-            self.check_host(unchanged.ok_or_else(|| {
-                self.client
-                    .changed_instance_refusal(&self.service, &self.id)
-            })?)
-            .await?;
-        }
-        parts
-            .cluster
-            .size_refusal(&self.service, &new.group)
-            .map_or(Ok(()), |reason| Err(Status::resource_exhausted(reason)))
+        Ok(())
     }
 
-    async fn propose_registration(&self, mut command: Register) -> Result<Revision, Status> {
-        let new = &mut command.instance;
-        new.registered_by = self.client.proven()?;
-        new.may_take_address = !self.is_plain_text()
-            && OwnHosts::of(self.client, &[new.address.as_str()])
-                .await
-                .contains(&new.address);
-        command.at_ms = wall_clock::now_ms();
-        let batch = RegisterBatch {
-            first: command,
+    async fn grant_lease(&self, mut first: Register) -> Result<Revision, Status> {
+        first.at_ms = wall_clock::now_ms();
+        let again = if self.registrar.first_minute.is_running(self.parts()) {
+            RegistersAgain::AfterLostData
+        } else {
+            RegistersAgain::ForEachStatus
+        };
+        let asked = RegisterBatch {
+            first,
             others: Vec::new(),
         };
-        match self.parts().cluster.raft.propose(batch.into()).await? {
-            Outcome::Registered { lease, .. } => Ok(lease),
-            other => Err(unexpected_outcome(&other)),
-        }
+        Ok(self.writer().register(asked, again).await?.lease)
     }
 
     /// These instances cannot report the route of a lost cluster. The oldest release is the best
@@ -353,21 +318,15 @@ impl Target<'_> {
             expected: None,
             change,
         };
-        self.parts()
-            .cluster
-            .raft
-            .propose(Command::AdjustInstance(command))
-            .await?;
-        Ok(())
+        self.writer().adjust(command).await
     }
 
-    /// The current instance, if the client may change it.
+    /// The current instance, if it is the one that the client means.
     async fn for_change(&self) -> Result<Arc<Instance>, Status> {
         self.client.require_service(&self.service)?;
         self.parts().cluster.raft.read_barrier().await?;
         let instance = self.local().ok_or_else(|| self.unknown())?;
         self.check_owner(&instance)?;
-        self.check_host(&instance).await?;
         Ok(instance)
     }
 
@@ -384,19 +343,8 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// With an expired certificate, a client changes only the instances on its own host.
-    async fn check_host(&self, instance: &Instance) -> Result<(), Status> {
-        let address = instance.address();
-        if self.client.is_expired()
-            && !OwnHosts::of(self.client, &[address.as_str()])
-                .await
-                .contains(address)
-        {
-            return Err(self
-                .client
-                .changed_instance_refusal(&self.service, &self.id));
-        }
-        Ok(())
+    fn writer(&self) -> InstanceWriter<'_> {
+        self.parts().writer(self.client)
     }
 
     fn local(&self) -> Option<Arc<Instance>> {

@@ -1,39 +1,32 @@
 //! `trimtab.v1.Registration`: instances register, send keepalives and deregister.
 
-use std::iter;
 use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use tokio::task::coop::consume_budget;
 use tonic::{Request, Response, Status, Streaming};
-use trimtab_proto::v1::register_batch_result::Result as Said;
+use trimtab_proto::v1::register_batch_result::Result as BatchResult;
 use trimtab_proto::v1::registration_server::Registration;
 use trimtab_proto::v1::{
     DeregisterRequest, DeregisterResponse, KeepaliveRequest, KeepaliveResponse, KnownRoute,
     RegisterBatchRequest, RegisterBatchResponse, RegisterBatchResult, RegisterError,
     RegisterRequest, RegisterResponse, SetStatusRequest, SetStatusResponse,
 };
-use trimtab_registry::command::{Command, Deregister, RegisterBatch};
-use trimtab_registry::instance::{LeaseKey, Ttl};
-use trimtab_registry::name::{Address, InstanceId, ServiceName};
-use trimtab_registry::outcome::Outcome;
+use trimtab_registry::command::RegisterBatch;
+use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
+use trimtab_registry::revision::Revision;
 
 use crate::api::Parts;
 use crate::api::grpc::keepalive_stream::Session;
 use crate::auth::client_connection::ClientConnection;
-use crate::auth::own_hosts::OwnHosts;
 use crate::convert;
-use crate::errors::{from_invalid, unexpected_outcome};
-use crate::instances::lease::keepalive::expired_instances::Registered;
+use crate::errors::from_invalid;
+use crate::instances::writer::{Grant, RegistersAgain};
 use crate::net::admission::quota::{Permit, Resource};
 use crate::raft::request::COMMANDS_MAX;
 use crate::wall_clock;
-
-/// Maximum number of registrations of one call that are proposed together. Large ones would delay
-/// the messages of Raft.
-const PROPOSED_TOGETHER_MAX: usize = 100;
 
 /// Keepalives per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
@@ -56,7 +49,6 @@ impl RegistrationService {
     fn command(
         &self,
         client: &ClientConnection,
-        own_hosts: &OwnHosts,
         mut request: RegisterRequest,
     ) -> Result<RegisterBatch, Status> {
         self.parts
@@ -70,101 +62,27 @@ impl RegistrationService {
         } else {
             None
         };
-        let may_take = |address: &Address| own_hosts.contains(address);
-        let (identity, now) = (client.proven()?, wall_clock::now_ms());
-        let command = convert::register(request, tls_identity, identity, may_take, now);
-        let command = command.map_err(from_invalid)?;
-        let service = &command.first.service;
-        client.require_service(service)?;
-        if client.is_expired()
-            && let Some(instance) = self.changed_instance(&command)
-        {
-            return Err(client.changed_instance_refusal(service, instance));
-        }
-        match (self.parts)
-            .cluster
-            .size_refusal(service, &command.first.instance.group)
-        {
-            None => Ok(command),
-            Some(reason) => Err(Status::resource_exhausted(reason)),
+        convert::register(request, tls_identity, wall_clock::now_ms()).map_err(from_invalid)
+    }
+
+    fn registers_again(&self) -> RegistersAgain {
+        let cluster = &self.parts.cluster;
+        if cluster.new_for().is_some() || cluster.registers_within().is_some() {
+            RegistersAgain::AfterLostData
+        } else {
+            RegistersAgain::AfterLostLease
         }
     }
 
-    /// Lets this replica apply all earlier registrations, if the certificate of the client has
-    /// expired: it may only register an instance again.
-    async fn catch_up_for(&self, client: &ClientConnection) -> Result<(), Status> {
-        if client.is_expired() {
-            self.parts.cluster.raft.read_barrier().await?;
-        }
-        Ok(())
-    }
-
-    /// Returns an instance that is new, or would change: its lease is in use, or it has other
-    /// attributes. Instances whose leases ended are not new. `None` if there is none, or if the
-    /// registry may have lost its data.
-    fn changed_instance<'a>(&self, asked: &'a RegisterBatch) -> Option<&'a InstanceId> {
-        if self.parts.cluster.new_for().is_some() || self.parts.cluster.registers_within().is_some()
-        {
-            return None;
-        }
-        let (name, first) = (&asked.first.service, &asked.first.instance);
-        let registry = self.parts.cluster.raft.registry();
-        let service = registry.service(name);
-        let is_changed = |&(id, address): &(&InstanceId, &Address)| {
-            let new = Registered::asked(&asked.first, id, address);
-            match service.and_then(|service| service.instance(id)) {
-                Some(old) => old.suspect_since().is_none() || Registered::of(name, old) != new,
-                None => !self.parts.instances.keepalives.has_expired(&new),
-            }
-        };
-        let others = asked.others.iter().map(|other| (&other.id, &other.address));
-        let mut all = iter::once((&first.id, &first.address)).chain(others);
-        all.find(is_changed).map(|(id, _)| id)
-    }
-
-    /// Refuses changes of an instance on another host, if the certificate of the client has
-    /// expired.
-    async fn require_own_host(
-        &self,
-        client: &ClientConnection,
-        lease: &LeaseKey,
-    ) -> Result<(), Status> {
-        if !client.is_expired() {
-            return Ok(());
-        }
-        let address = {
-            let registry = self.parts.cluster.raft.registry();
-            let service = registry.service(&lease.service);
-            match service.and_then(|service| service.instance(&lease.instance)) {
-                Some(instance) => instance.address().clone(),
-                None => return Ok(()),
-            }
-        };
-        if OwnHosts::of(client, &[address.as_str()])
-            .await
-            .contains(&address)
-        {
-            return Ok(());
-        }
-        Err(client.changed_instance_refusal(&lease.service, &lease.instance))
-    }
-
-    fn registered(&self, ttl: Ttl, outcome: &Outcome) -> Result<RegisterResponse, Status> {
-        let Outcome::Registered { revision, lease } = outcome else {
-            return Err(unexpected_outcome(outcome));
-        };
-        let ttl = Duration::from_millis(ttl.as_millis());
-        Ok(RegisterResponse {
-            revision: revision.0,
-            lease: lease.0,
+    fn response(&self, grant: &Grant) -> RegisterResponse {
+        let ttl = Duration::from_millis(grant.ttl.as_millis());
+        RegisterResponse {
+            revision: grant.revision.0,
+            lease: grant.lease.0,
             ttl: Some(convert::duration(ttl)),
             keepalive_interval: Some(convert::duration(ttl / RENEWALS_PER_TTL)),
             cluster_id: self.parts.cluster.raft.cluster_id(),
-        })
-    }
-
-    async fn propose(&self, command: Command) -> Result<Outcome, Status> {
-        Ok(self.parts.cluster.raft.propose(command).await?)
+        }
     }
 }
 
@@ -182,18 +100,8 @@ fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
     }
 }
 
-/// The addresses of all instances of one call.
-fn addresses(requests: &[RegisterRequest]) -> Vec<&str> {
-    let mut addresses = Vec::new();
-    for request in requests {
-        addresses.extend(request.instance.iter().map(|first| first.address.as_str()));
-        addresses.extend(request.others.iter().map(|other| other.address.as_str()));
-    }
-    addresses
-}
-
-fn refused(status: Status) -> Said {
-    Said::Refused(RegisterError {
+fn refused(status: Status) -> BatchResult {
+    BatchResult::Refused(RegisterError {
         code: status.code() as u32,
         message: status.message().to_owned(),
     })
@@ -210,12 +118,9 @@ impl Registration for RegistrationService {
         let client = ClientConnection::of(request.extensions())?;
         let request = request.into_inner();
         self.room_for(count(std::slice::from_ref(&request))?)?;
-        let own_hosts = OwnHosts::of(&client, &addresses(std::slice::from_ref(&request))).await;
-        self.catch_up_for(&client).await?;
-        let command = self.command(&client, &own_hosts, request)?;
-        let ttl = command.first.ttl;
-        let outcome = self.propose(command.into()).await?;
-        self.registered(ttl, &outcome).map(Response::new)
+        let (command, writer) = (self.command(&client, request)?, self.parts.writer(&client));
+        let grant = writer.register(command, self.registers_again()).await?;
+        Ok(Response::new(self.response(&grant)))
     }
 
     async fn register_batch(
@@ -235,38 +140,20 @@ impl Registration for RegistrationService {
                 client.require_service(&service)?;
             }
         }
-        let own_hosts = OwnHosts::of(&client, &addresses(&requests)).await;
-        self.catch_up_for(&client).await?;
         let mut commands = Vec::with_capacity(requests.len());
-        // The TTL of each valid request, or the error.
-        let mut checked = Vec::with_capacity(requests.len());
         for request in requests {
             // Other tasks, such as those of Raft, must not wait for the whole batch.
             consume_budget().await;
-            checked.push(self.command(&client, &own_hosts, request).map(|command| {
-                let ttl = command.first.ttl;
-                commands.push(command.into());
-                ttl
-            }));
+            commands.push(self.command(&client, request));
         }
-        let mut outcomes = Vec::with_capacity(commands.len());
-        for part in commands.chunks(PROPOSED_TOGETHER_MAX) {
-            match self.parts.cluster.raft.propose_many(part).await {
-                Ok(results) => outcomes.extend(results),
-                Err(error) if outcomes.is_empty() => return Err(error.into()),
-                Err(error) => outcomes.extend(part.iter().map(|_| Err(error.clone()))),
-            }
-        }
-        let mut outcomes = outcomes.into_iter();
-        let results = checked.into_iter().map(|checked| {
-            let unanswered = || Status::unknown("the log does not have its result");
-            let result = checked.and_then(|ttl| {
-                let outcome = outcomes.next().ok_or_else(unanswered)?;
-                self.registered(ttl, &outcome?)
-            });
-            RegisterBatchResult {
-                result: Some(result.map_or_else(refused, Said::Registered)),
-            }
+        let writer = self.parts.writer(&client);
+        let grants = writer
+            .register_each(commands, self.registers_again())
+            .await?;
+        let results = grants.into_iter().map(|grant| RegisterBatchResult {
+            result: Some(grant.map_or_else(refused, |grant| {
+                BatchResult::Registered(self.response(&grant))
+            })),
         });
         let results = results.collect();
         Ok(Response::new(RegisterBatchResponse { results }))
@@ -299,14 +186,8 @@ impl Registration for RegistrationService {
             .cluster
             .require_registry(&client, request.cluster_id)?;
         let command = convert::set_status(request, wall_clock::now_ms()).map_err(from_invalid)?;
-        client.require_service(&command.lease.service)?;
-        self.require_own_host(&client, &command.lease).await?;
-        match self.propose(Command::SetStatus(command)).await? {
-            Outcome::StatusSet { revision } => Ok(Response::new(SetStatusResponse {
-                revision: revision.0,
-            })),
-            other => Err(unexpected_outcome(&other)),
-        }
+        let Revision(revision) = self.parts.writer(&client).set_status(command).await?;
+        Ok(Response::new(SetStatusResponse { revision }))
     }
 
     async fn deregister(
@@ -324,19 +205,8 @@ impl Registration for RegistrationService {
             return Err(from_invalid(Invalid::new("lease", "", "must be set")));
         };
         let lease = convert::lease_key(&lease).map_err(from_invalid)?;
-        client.require_service(&lease.service)?;
-        self.require_own_host(&client, &lease).await?;
-        let command = Command::Deregister(Deregister {
-            lease,
-            at_ms: wall_clock::now_ms(),
-            identity: client.proven()?,
-            exit_code,
-        });
-        match self.propose(command).await? {
-            Outcome::Deregistered { revision, .. } => Ok(Response::new(DeregisterResponse {
-                revision: revision.0,
-            })),
-            other => Err(unexpected_outcome(&other)),
-        }
+        let writer = self.parts.writer(&client);
+        let Revision(revision) = writer.deregister(lease, exit_code).await?;
+        Ok(Response::new(DeregisterResponse { revision }))
     }
 }

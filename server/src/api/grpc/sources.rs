@@ -1,7 +1,6 @@
 //! `trimtab.v1.Sources`: sources send their instances, and operators decide about them.
 
 mod session;
-mod write;
 
 use futures_util::stream::{self, BoxStream};
 use tonic::{Request, Response, Status, Streaming};

@@ -1,26 +1,24 @@
 //! One stream of a source.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 use trimtab_proto::v1::sync_request::Request;
 use trimtab_proto::v1::sync_response::Response;
-use trimtab_proto::v1::{
-    KnownService, ServiceInstances, SourceServices, SyncOpen, SyncRequest, SyncResponse, SyncState,
-};
+use trimtab_proto::v1::{KnownService, SyncOpen, SyncRequest, SyncResponse, SyncState};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::{chosen_name, shortened};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::source::SourceName;
 
 use crate::api::Parts;
-use crate::api::grpc::sources::write::{Writer, ended};
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::errors::from_invalid;
 use crate::instances::sources::StreamKey;
+use crate::instances::sources::writer::{SourceWriter, ended};
 
 const PROBLEM_BYTES_MAX: usize = 512;
 
@@ -93,8 +91,9 @@ impl Session {
             (None, Some(Request::Open(open))) => return self.open(open),
             (None, _) => return Err(Status::invalid_argument("the first request must be `open`")),
         };
-        let writer = Writer {
-            parts: self.parts.clone(),
+        let writer = SourceWriter {
+            cluster: Arc::clone(&self.parts.cluster),
+            instances: Arc::clone(&self.parts.instances),
             key: key.clone(),
             identity: self.client.proven()?,
         };
@@ -111,13 +110,13 @@ impl Session {
                 let problem = shortened(&heartbeat.problem, PROBLEM_BYTES_MAX);
                 let active =
                     (self.parts.instances.sources).heartbeat(Instant::now(), &key, problem);
-                let active = active.map_err(|reason| ended(&self.parts, reason))?;
+                let active = active.map_err(|reason| ended(&self.parts.cluster, reason))?;
                 self.add_known(&key.source);
                 self.state(active)
             }
             Some(Request::Instances(set)) => Response::Result(writer.write(set).await?),
             Some(Request::Services(services)) => {
-                remove_others(writer, services).await?;
+                writer.remove_others(services).await?;
                 self.state(true)
             }
             Some(Request::Open(_)) | None => {
@@ -143,7 +142,7 @@ impl Session {
             .instances
             .sources
             .open(Instant::now(), source, process);
-        let key = key.map_err(|reason| ended(&self.parts, reason))?;
+        let key = key.map_err(|reason| ended(&self.parts.cluster, reason))?;
         self.add_known(&key.source);
         self.key = Some(key);
         Ok(())
@@ -185,23 +184,4 @@ impl Session {
             self.known.insert(service.name().clone(), known);
         }
     }
-}
-
-/// Removes the instances that the source has of services that are not in its list.
-async fn remove_others(writer: Writer, kept: SourceServices) -> Result<(), Status> {
-    // The last active stream may have added a service just now.
-    drop(writer.lock().await?);
-    let registry = writer.parts.cluster.raft.registry();
-    let kept: BTreeSet<String> = kept.services.into_iter().collect();
-    let names = registry.services_of(&writer.key.source);
-    let names = names.map(|service| service.name().to_string());
-    let others: Vec<String> = names.filter(|name| !kept.contains(name)).collect();
-    for service in others {
-        let empty = ServiceInstances {
-            service,
-            ..ServiceInstances::default()
-        };
-        writer.clone().write(empty).await?;
-    }
-    Ok(())
 }

@@ -1,4 +1,7 @@
 //! Writes the set of instances that a source has sent for one service.
+//!
+//! The state machine checks whether the service allows that source, because that right is a part of
+//! the registry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 use trimtab_proto::v1::{
-    KnownService, RefusedInstance, ServiceInstances, SourceInstance, SyncResult,
+    KnownService, RefusedInstance, ServiceInstances, SourceInstance, SourceServices, SyncResult,
 };
 use trimtab_registry::command::{Command, SyncInstances, SyncedInstance};
 use trimtab_registry::instance::Instance;
@@ -15,24 +18,26 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 
-use crate::api::Parts;
+use crate::cluster::Cluster;
 use crate::convert;
 use crate::errors::{from_invalid, from_rejection, unexpected_outcome};
+use crate::instances::Instances;
 use crate::instances::sources::{Ended, StreamKey};
 use crate::wall_clock;
 
 /// Writes for one stream.
 #[derive(Clone)]
-pub(super) struct Writer {
-    pub(super) parts: Parts,
-    pub(super) key: StreamKey,
-    pub(super) identity: Identity,
+pub(crate) struct SourceWriter {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) instances: Arc<Instances>,
+    pub(crate) key: StreamKey,
+    pub(crate) identity: Identity,
 }
 
-impl Writer {
+impl SourceWriter {
     /// Makes the registry equal to the set. An invalid instance is refused, and the others are
     /// written.
-    pub(super) async fn write(self, set: ServiceInstances) -> Result<SyncResult, Status> {
+    pub(crate) async fn write(self, set: ServiceInstances) -> Result<SyncResult, Status> {
         // The task keeps the lock until its commands are applied, also if the stream breaks.
         let written = tokio::spawn(async move {
             let _lock = self.lock().await?;
@@ -41,11 +46,30 @@ impl Writer {
         (written.await).map_err(|error| Status::unavailable(error.to_string()))?
     }
 
+    /// Removes the instances that the source has of services that are not in its list.
+    pub(crate) async fn remove_others(self, kept: SourceServices) -> Result<(), Status> {
+        // The last active stream may have added a service just now.
+        drop(self.lock().await?);
+        let registry = self.cluster.raft.registry();
+        let kept: BTreeSet<String> = kept.services.into_iter().collect();
+        let names = registry.services_of(&self.key.source);
+        let names = names.map(|service| service.name().to_string());
+        let others: Vec<String> = names.filter(|name| !kept.contains(name)).collect();
+        for service in others {
+            let empty = ServiceInstances {
+                service,
+                ..ServiceInstances::default()
+            };
+            self.clone().write(empty).await?;
+        }
+        Ok(())
+    }
+
     /// Waits until no other set of the source is being written. Fails if the stream is not active.
-    pub(super) async fn lock(&self) -> Result<OwnedMutexGuard<()>, Status> {
+    async fn lock(&self) -> Result<OwnedMutexGuard<()>, Status> {
         let lock = || {
-            let lock = self.parts.instances.sources.write_lock(&self.key);
-            lock.map_err(|reason| ended(&self.parts, reason))
+            let lock = self.instances.sources.write_lock(&self.key);
+            lock.map_err(|reason| ended(&self.cluster, reason))
         };
         let guard = lock()?.lock_owned().await;
         lock().map(|_| guard)
@@ -64,7 +88,7 @@ impl Writer {
                 return Ok(result);
             }
         };
-        let (handle, at_ms) = (&self.parts.cluster.raft, wall_clock::now_ms());
+        let (handle, at_ms) = (&self.cluster.raft, wall_clock::now_ms());
         let is_of_use = |known: &KnownService| {
             (known.route.as_ref()).is_some_and(|route| route.cluster_id != handle.cluster_id())
         };
@@ -85,8 +109,7 @@ impl Writer {
             part.remove.retain(|id| {
                 self.registered(&part.service, id).is_some_and(|instance| {
                     instance.origin().is_some_and(|origin| {
-                        self.parts
-                            .instances
+                        self.instances
                             .sources
                             .knows(&self.key, &origin.from.namespace)
                     })
@@ -117,7 +140,7 @@ impl Writer {
     }
 
     fn registered(&self, service: &ServiceName, id: &InstanceId) -> Option<Arc<Instance>> {
-        let registry = self.parts.cluster.raft.registry();
+        let registry = self.cluster.raft.registry();
         registry
             .service(service)?
             .instance(id)
@@ -161,7 +184,7 @@ impl Writer {
             if !ids.insert(instance.id.clone()) {
                 return Err("its id must occur only once".to_owned());
             }
-            let too_large = self.parts.cluster.size_refusal(service, &instance.group);
+            let too_large = self.cluster.size_refusal(service, &instance.group);
             too_large.map_or(Ok(instance), Err)
         };
         let checked = instances.into_iter().filter_map(|wire| {
@@ -185,11 +208,11 @@ fn refused(id: &str, reason: impl ToString) -> RefusedInstance {
     }
 }
 
-pub(super) fn ended(parts: &Parts, reason: Ended) -> Status {
+pub(crate) fn ended(cluster: &Cluster, reason: Ended) -> Status {
     match reason {
         Ended::NotLeader => Status::unavailable(format!(
             "replica {} is not the leader; use another endpoint",
-            parts.cluster.id
+            cluster.id
         )),
         Ended::Replaced => {
             Status::aborted("this stream of the source is not the active one; open a new stream")

@@ -1,0 +1,237 @@
+//! Writes the instances that have a lease, and checks the rights of their clients.
+//!
+//! gRPC and Eureka's API only decode their requests, and then come here. So a rule about
+//! certificates or sizes holds for both. The instances of a source have no lease and no client of
+//! their own: see `sources/writer.rs`.
+
+use std::iter;
+
+use tokio::task::coop::consume_budget;
+use tonic::Status;
+use trimtab_registry::command::{AdjustInstance, Command, Deregister, RegisterBatch, SetStatus};
+use trimtab_registry::instance::{LeaseKey, Ttl};
+use trimtab_registry::name::{Address, InstanceId, ServiceName};
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::revision::Revision;
+
+use crate::auth::client_connection::ClientConnection;
+use crate::auth::own_hosts::OwnHosts;
+use crate::cluster::Cluster;
+use crate::errors::unexpected_outcome;
+use crate::instances::Instances;
+use crate::instances::lease::keepalive::expired_instances::Registered;
+use crate::wall_clock;
+
+/// Maximum number of registrations of one call that are proposed together. Large ones would delay
+/// the messages of Raft.
+const PROPOSED_TOGETHER_MAX: usize = 100;
+
+/// Writes for one client. Each method fails with PERMISSION_DENIED if the certificate of the client
+/// is that of another service, or if it has expired and does not allow the change any more.
+pub(crate) struct InstanceWriter<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) instances: &'a Instances,
+    pub(crate) client: &'a ClientConnection,
+}
+
+/// When the clients of a protocol register an instance again. An expired certificate allows only
+/// that, so that running instances stay and no new ones come.
+#[derive(Clone, Copy)]
+pub(crate) enum RegistersAgain {
+    /// When its lease is lost, with the same attributes.
+    AfterLostLease,
+    /// With each new status, as Eureka's clients do. The address and the group stay.
+    ForEachStatus,
+    /// The registry may have lost its data, so it cannot know which instances are new.
+    AfterLostData,
+}
+
+/// The result of a registration.
+pub(crate) struct Grant {
+    pub(crate) revision: Revision,
+    pub(crate) lease: Revision,
+    pub(crate) ttl: Ttl,
+}
+
+impl InstanceWriter<'_> {
+    /// Registers instances with the same attributes, all or none.
+    pub(crate) async fn register(
+        &self,
+        asked: RegisterBatch,
+        again: RegistersAgain,
+    ) -> Result<Grant, Status> {
+        let mut results = self.register_each(vec![Ok(asked)], again).await?;
+        results.pop().ok_or_else(unanswered)?
+    }
+
+    /// Returns one result for each entry of `asked`, in their order. An error among the entries
+    /// stays as it is. Fails as a whole if nothing could be proposed.
+    pub(crate) async fn register_each(
+        &self,
+        asked: Vec<Result<RegisterBatch, Status>>,
+        again: RegistersAgain,
+    ) -> Result<Vec<Result<Grant, Status>>, Status> {
+        let all = asked.iter().flatten().flat_map(instances_of);
+        let addresses = Vec::from_iter(all.map(|(_, address)| address));
+        let own_hosts = OwnHosts::of(self.client, &addresses).await;
+        // The check of an expired certificate must see all earlier registrations.
+        if self.client.is_expired() {
+            self.cluster.raft.read_barrier().await?;
+        }
+        let mut commands = Vec::with_capacity(asked.len());
+        let mut ttls = Vec::with_capacity(asked.len());
+        for one in asked {
+            // Other tasks, such as those of Raft, must not wait for the whole batch.
+            consume_budget().await;
+            let allowed = one.and_then(|one| self.authorize(one, &own_hosts, again));
+            ttls.push(allowed.map(|allowed| {
+                let ttl = allowed.first.ttl;
+                commands.push(allowed.into());
+                ttl
+            }));
+        }
+        let mut outcomes = Vec::with_capacity(commands.len());
+        for part in commands.chunks(PROPOSED_TOGETHER_MAX) {
+            match self.cluster.raft.propose_many(part).await {
+                Ok(results) => outcomes.extend(results),
+                Err(error) if outcomes.is_empty() => return Err(error.into()),
+                Err(error) => outcomes.extend(part.iter().map(|_| Err(error.clone()))),
+            }
+        }
+        let mut outcomes = outcomes.into_iter();
+        let results = ttls.into_iter().map(|ttl| {
+            let ttl = ttl?;
+            match outcomes.next().ok_or_else(unanswered)?? {
+                Outcome::Registered { revision, lease } => Ok(Grant {
+                    revision,
+                    lease,
+                    ttl,
+                }),
+                other => Err(unexpected_outcome(&other)),
+            }
+        });
+        Ok(results.collect())
+    }
+
+    pub(crate) async fn set_status(&self, asked: SetStatus) -> Result<Revision, Status> {
+        self.require_instance(&asked.lease.service, &asked.lease.instance)
+            .await?;
+        match self.cluster.raft.propose(Command::SetStatus(asked)).await? {
+            Outcome::StatusSet { revision } => Ok(revision),
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    pub(crate) async fn deregister(
+        &self,
+        lease: LeaseKey,
+        exit_code: Option<u32>,
+    ) -> Result<Revision, Status> {
+        self.require_instance(&lease.service, &lease.instance)
+            .await?;
+        let command = Command::Deregister(Deregister {
+            lease,
+            at_ms: wall_clock::now_ms(),
+            identity: self.client.proven()?,
+            exit_code,
+        });
+        match self.cluster.raft.propose(command).await? {
+            Outcome::Deregistered { revision, .. } => Ok(revision),
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    /// Begins or ends a drain that the instance itself asks for.
+    pub(crate) async fn adjust(&self, asked: AdjustInstance) -> Result<(), Status> {
+        self.require_instance(&asked.service, &asked.instance)
+            .await?;
+        self.cluster
+            .raft
+            .propose(Command::AdjustInstance(asked))
+            .await?;
+        Ok(())
+    }
+
+    /// Checks a registration, and adds what the client has proved.
+    fn authorize(
+        &self,
+        mut asked: RegisterBatch,
+        own_hosts: &OwnHosts,
+        again: RegistersAgain,
+    ) -> Result<RegisterBatch, Status> {
+        let service = &asked.first.service;
+        self.client.require_service(service)?;
+        if self.client.is_expired()
+            && let Some(instance) = self.changed_instance(&asked, own_hosts, again)
+        {
+            return Err(self.client.changed_instance_refusal(service, instance));
+        }
+        if let Some(reason) = self
+            .cluster
+            .size_refusal(service, &asked.first.instance.group)
+        {
+            return Err(Status::resource_exhausted(reason));
+        }
+        let are_own = instances_of(&asked).all(|(_, address)| own_hosts.contains(address));
+        asked.first.instance.may_take_address = are_own;
+        asked.first.instance.registered_by = self.client.proven()?;
+        Ok(asked)
+    }
+
+    /// Returns an instance of the request that does more than to register again.
+    fn changed_instance<'a>(
+        &self,
+        asked: &'a RegisterBatch,
+        own_hosts: &OwnHosts,
+        again: RegistersAgain,
+    ) -> Option<&'a InstanceId> {
+        let (name, group) = (&asked.first.service, &asked.first.instance.group);
+        let registry = self.cluster.raft.registry();
+        let is_same = |id, address| {
+            let old = registry
+                .service(name)
+                .and_then(|service| service.instance(id));
+            let new = Registered::asked(&asked.first, id, address);
+            match (again, old) {
+                (RegistersAgain::AfterLostData, _) => true,
+                (_, None) => self.instances.keepalives.has_expired(&new),
+                (RegistersAgain::AfterLostLease, Some(old)) => {
+                    old.suspect_since().is_some() && Registered::of(name, old) == new
+                }
+                (RegistersAgain::ForEachStatus, Some(old)) => {
+                    old.address() == address && old.group() == group && own_hosts.contains(address)
+                }
+            }
+        };
+        instances_of(asked).find_map(|(id, address)| (!is_same(id, address)).then_some(id))
+    }
+
+    /// A client changes only the instances of its service. With an expired certificate, they must
+    /// also be on its own host.
+    async fn require_instance(&self, service: &ServiceName, id: &InstanceId) -> Result<(), Status> {
+        self.client.require_service(service)?;
+        let address = || {
+            let registry = self.cluster.raft.registry();
+            Some(registry.service(service)?.instance(id)?.address().clone())
+        };
+        if self.client.is_expired()
+            && let Some(address) = address()
+            && !OwnHosts::of(self.client, &[&address])
+                .await
+                .contains(&address)
+        {
+            return Err(self.client.changed_instance_refusal(service, id));
+        }
+        Ok(())
+    }
+}
+
+fn instances_of(asked: &RegisterBatch) -> impl Iterator<Item = (&InstanceId, &Address)> {
+    let first = &asked.first.instance;
+    let others = asked.others.iter().map(|other| (&other.id, &other.address));
+    iter::once((&first.id, &first.address)).chain(others)
+}
+
+fn unanswered() -> Status {
+    Status::unknown("the log does not have its result")
+}
