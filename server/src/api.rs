@@ -16,6 +16,7 @@ pub mod eureka;
 pub mod grpc;
 pub mod http;
 pub(crate) mod main_port;
+pub(crate) mod methods;
 pub mod xds;
 
 /// The handles of all parts. Only the servers have them all, because a request can reach any part.

@@ -19,7 +19,7 @@ use self::bootstrap::{Bootstrapped, bootstrap, configured_peers, step_back};
 use self::event_dispatch::EventDispatcher;
 use self::ports::Ports;
 use crate::api::Parts;
-use crate::api::http::routes;
+use crate::api::methods;
 use crate::audit::Audit;
 use crate::auth::open_connections::OpenConnections;
 use crate::auth::tls_settings::Dialer;
@@ -316,7 +316,7 @@ fn acceptor(config: &Config, callers: &Arc<ConnectedCallers>) -> Result<Acceptor
         admission: Arc::new(Admission::new(
             memory_limit,
             Arc::clone(callers),
-            routes::methods(),
+            methods::all(),
         )),
         tls: config.tls.clone(),
         connections: OpenConnections::default(),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const SERVER: &[&[&str]] = &[
     &["node"],
     &["config"],
-    &["api::main_port"],
+    &["api::main_port", "api::methods"],
     &["api::http", "api::dns", "api::eureka", "api::xds"],
     &["api::grpc"],
     &["api"],

@@ -87,10 +87,11 @@ mod tests {
     use crate::auth::client_connection::ClientConnection;
     use crate::net::admission::connection::Admission;
     use crate::net::admission::limits::UNSENT_BYTES_MAX;
+    use crate::net::admission::methods::Methods;
 
     #[tokio::test(start_paused = true)]
     async fn client_is_cut_off_only_if_it_is_slow_and_memory_is_critical() {
-        let admission = Arc::new(Admission::new(None, Arc::default(), Vec::new()));
+        let admission = Arc::new(Admission::new(None, Arc::default(), Methods::default()));
         let pressure = admission.pressure.clone();
         pressure.send_replace(MemoryPressure::Critical);
         let client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());

@@ -12,6 +12,7 @@ use crate::api::eureka::server::EurekaServer;
 use crate::api::http::metrics::Metrics;
 use crate::api::http::routes;
 use crate::api::http::server::HttpServer;
+use crate::api::methods;
 use crate::api::xds::server::XdsServer;
 use crate::api::{Parts, main_port};
 use crate::config::Config;
@@ -91,7 +92,11 @@ impl Ports {
         if let Some(eureka) = self.eureka {
             tasks.self_stopping("eureka", eureka.run(self.acceptor.clone(), parts.clone()));
         }
-        let api = routes::api(parts.clone(), config.console.clone());
+        let api = routes::api(
+            methods::http_routes(),
+            parts.clone(),
+            config.console.clone(),
+        );
         if let Some(http) = self.http {
             let metrics = Metrics {
                 parts: parts.clone(),
@@ -109,7 +114,7 @@ impl Ports {
             main,
             self.acceptor,
             parts.clone(),
-            routes::main_port(api),
+            routes::main_port(api, methods::paths_of_http_port()),
             closing,
         );
         tokio::spawn(tasks.stop_at_panic("main-port", Box::pin(server)))

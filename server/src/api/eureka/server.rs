@@ -1,4 +1,4 @@
-//! The port for Eureka's API, and its routes. Each also has a row in `admission/methods.rs`.
+//! The port for Eureka's API, and its routes. Each also has a row in `api/methods.rs`.
 
 use std::io;
 use std::net::SocketAddr;

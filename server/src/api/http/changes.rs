@@ -25,7 +25,7 @@ mod policy;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Canary {
+pub(crate) struct Canary {
     group: String,
     basis_points: Option<u32>,
     min_ready: Option<u32>,
@@ -34,7 +34,7 @@ pub(super) struct Canary {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Shift {
+pub(crate) struct Shift {
     weights: BTreeMap<String, u32>,
     min_ready: Option<u32>,
     expected_route_revision: Option<u64>,
@@ -42,7 +42,7 @@ pub(super) struct Shift {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Switch {
+pub(crate) struct Switch {
     group: String,
     #[serde(default)]
     with: BTreeMap<String, String>,
@@ -52,14 +52,14 @@ pub(super) struct Switch {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Rules {
+pub(crate) struct Rules {
     rules: Vec<v1::Rule>,
     expected_route_revision: Option<u64>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Rollback {
+pub(crate) struct Rollback {
     group: Option<String>,
     #[serde(default)]
     last_change: bool,
@@ -71,7 +71,7 @@ pub(super) struct Rollback {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Teardown {
+pub(crate) struct Teardown {
     group: String,
     quiet_ms: Option<u64>,
     end_streams_after_ms: Option<u64>,
@@ -80,25 +80,25 @@ pub(super) struct Teardown {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Drain {
+pub(crate) struct Drain {
     for_ms: Option<u64>,
     expected_route_revision: Option<u64>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Undrain {
+pub(crate) struct Undrain {
     expected_route_revision: Option<u64>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Capacity {
+pub(crate) struct Capacity {
     capacity: u32,
     expected_route_revision: Option<u64>,
 }
 
-pub(super) async fn canary(
+pub(crate) async fn canary(
     State(parts): State<Parts>,
     change: Change<Canary>,
 ) -> Answer<ShiftResponse> {
@@ -116,7 +116,7 @@ pub(super) async fn canary(
     send_shifts(&parts, change, vec![shift]).await
 }
 
-pub(super) async fn shift(
+pub(crate) async fn shift(
     State(parts): State<Parts>,
     change: Change<Shift>,
 ) -> Answer<ShiftResponse> {
@@ -137,7 +137,7 @@ pub(super) async fn shift(
     send_shifts(&parts, change, vec![shift]).await
 }
 
-pub(super) async fn switch(
+pub(crate) async fn switch(
     State(parts): State<Parts>,
     change: Change<Switch>,
 ) -> Answer<ShiftResponse> {
@@ -156,7 +156,7 @@ pub(super) async fn switch(
     send_shifts(&parts, change, shifts).await
 }
 
-pub(super) async fn policy(
+pub(crate) async fn policy(
     State(parts): State<Parts>,
     change: Change<Policy>,
 ) -> Answer<ShiftResponse> {
@@ -174,7 +174,7 @@ pub(super) async fn policy(
     send_shifts(&parts, change, vec![shift]).await
 }
 
-pub(super) async fn rules(
+pub(crate) async fn rules(
     State(parts): State<Parts>,
     change: Change<Rules>,
 ) -> Answer<ShiftResponse> {
@@ -198,7 +198,7 @@ async fn send_shifts<T>(
     Ok(Json(parts.operations.shift(change.client, request).await?))
 }
 
-pub(super) async fn rollback(
+pub(crate) async fn rollback(
     State(parts): State<Parts>,
     change: Change<Rollback>,
 ) -> Answer<RollbackResponse> {
@@ -234,7 +234,7 @@ pub(super) async fn rollback(
     ))
 }
 
-pub(super) async fn teardown(
+pub(crate) async fn teardown(
     State(parts): State<Parts>,
     change: Change<Teardown>,
 ) -> Answer<TeardownResponse> {
@@ -251,7 +251,7 @@ pub(super) async fn teardown(
     ))
 }
 
-pub(super) async fn forget(
+pub(crate) async fn forget(
     State(parts): State<Parts>,
     change: Change<Empty>,
 ) -> Answer<ForgetResponse> {
@@ -262,7 +262,7 @@ pub(super) async fn forget(
     Ok(Json(parts.operations.forget(change.client, request).await?))
 }
 
-pub(super) async fn drain(
+pub(crate) async fn drain(
     State(parts): State<Parts>,
     Instance(instance_id): Instance,
     change: Change<Drain>,
@@ -277,7 +277,7 @@ pub(super) async fn drain(
     adjust(&parts, change, request).await
 }
 
-pub(super) async fn undrain(
+pub(crate) async fn undrain(
     State(parts): State<Parts>,
     Instance(instance_id): Instance,
     change: Change<Undrain>,
@@ -291,7 +291,7 @@ pub(super) async fn undrain(
     adjust(&parts, change, request).await
 }
 
-pub(super) async fn capacity(
+pub(crate) async fn capacity(
     State(parts): State<Parts>,
     Instance(instance_id): Instance,
     change: Change<Capacity>,

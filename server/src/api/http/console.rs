@@ -65,13 +65,13 @@ const ASSETS: &[(&str, &str)] = assets![
 
 /// All pages have the same document. Its script reads the path. Its links are relative, because a
 /// proxy may add a prefix.
-pub(super) async fn page(uri: Uri) -> Html<String> {
+pub(crate) async fn page(uri: Uri) -> Html<String> {
     let depth = uri.path().matches('/').skip(1).count();
     let assets = format!("\"{}assets/", "../".repeat(depth));
     Html(include_str!("../../../console/index.html").replace("\"assets/", &assets))
 }
 
-pub(super) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, HttpError> {
+pub(crate) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, HttpError> {
     let wanted = uri.path().strip_prefix("/assets/");
     let found = ASSETS.iter().find(|(name, _)| Some(*name) == wanted);
     let (name, content) = found.ok_or_else(|| Status::not_found("there is no such file"))?;

@@ -48,7 +48,7 @@ const INSTANCES_MAX: usize = 500;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct EventsQuery {
+pub(crate) struct EventsQuery {
     service: Option<String>,
     cluster: bool,
     search: String,
@@ -66,13 +66,13 @@ enum Topic {
 }
 
 /// The topics that have viewers.
-pub(super) struct Feeds {
+pub(crate) struct Feeds {
     parts: Parts,
     /// The last event of each topic. Empty before the first.
     events: Mutex<HashMap<Topic, watch::Sender<Bytes>>>,
 }
 
-pub(super) async fn get(
+pub(crate) async fn get(
     State(feeds): State<Arc<Feeds>>,
     Query(query): Query<EventsQuery>,
     extensions: Extensions,

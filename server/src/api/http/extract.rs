@@ -20,15 +20,15 @@ use crate::net::admission::http_error::HttpError;
 use crate::operations::principal::Principal;
 
 /// The service in the path.
-pub(super) struct Service(pub(super) ServiceName);
+pub(crate) struct Service(pub(super) ServiceName);
 
 /// The instance id in the path.
-pub(super) struct Instance(pub(super) String);
+pub(crate) struct Instance(pub(super) String);
 
-pub(super) struct Query<T>(pub(super) T);
+pub(crate) struct Query<T>(pub(super) T);
 
 /// A request to change the service in the path.
-pub(super) struct Change<T> {
+pub(crate) struct Change<T> {
     pub(super) service: String,
     pub(super) client: Principal,
     pub(super) options: Option<ChangeOptions>,
@@ -39,7 +39,7 @@ pub(super) struct Change<T> {
 /// A body or a query without fields.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Empty {}
+pub(crate) struct Empty {}
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

@@ -21,7 +21,7 @@ use crate::net::admission::http_error::HttpError;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct TargetsQuery {
+pub(crate) struct TargetsQuery {
     service: Option<String>,
 }
 
@@ -35,7 +35,7 @@ struct TargetGroup<'a> {
 }
 
 /// After an error Prometheus keeps its targets. So a list that may be incomplete is an error.
-pub(super) async fn get(
+pub(crate) async fn get(
     State(parts): State<Parts>,
     Query(query): Query<TargetsQuery>,
 ) -> Result<Response, HttpError> {

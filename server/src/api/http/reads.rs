@@ -39,7 +39,7 @@ pub(super) type Answer<T> = Result<Json<T>, HttpError>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct ServicesQuery {
+pub(crate) struct ServicesQuery {
     search: String,
     sort: Option<Column>,
     descending: bool,
@@ -50,30 +50,30 @@ pub(super) struct ServicesQuery {
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct HistoryQuery {
+pub(crate) struct HistoryQuery {
     limit: u32,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct MapQuery {
+pub(crate) struct MapQuery {
     service: Option<String>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct LoadQuery {
+pub(crate) struct LoadQuery {
     after: Option<String>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct AcksQuery {
+pub(crate) struct AcksQuery {
     revision: Option<u64>,
     wait_ms: Option<u64>,
 }
 
-pub(super) async fn session(
+pub(crate) async fn session(
     State(parts): State<Parts>,
     State(settings): State<Arc<ConsoleSettings>>,
     _: Query<Empty>,
@@ -93,7 +93,7 @@ pub(super) async fn session(
     }))
 }
 
-pub(super) async fn map(
+pub(crate) async fn map(
     State(parts): State<Parts>,
     Query(query): Query<MapQuery>,
 ) -> Answer<trimtab_proto::v1::ServiceMap> {
@@ -108,11 +108,11 @@ pub(super) async fn map(
     Ok(Json(parts.monitor.service_map(center.as_ref()).await?))
 }
 
-pub(super) async fn cluster(State(parts): State<Parts>, _: Query<Empty>) -> Json<StatusResponse> {
+pub(crate) async fn cluster(State(parts): State<Parts>, _: Query<Empty>) -> Json<StatusResponse> {
     Json(parts.monitor.cluster_status().await)
 }
 
-pub(super) async fn services(
+pub(crate) async fn services(
     State(parts): State<Parts>,
     Query(query): Query<ServicesQuery>,
 ) -> Result<Response, HttpError> {
@@ -138,7 +138,7 @@ pub(super) fn page_size(limit: Option<u32>, default: u32, max: u32) -> Result<us
     }
 }
 
-pub(super) async fn service(
+pub(crate) async fn service(
     State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
@@ -149,7 +149,7 @@ pub(super) async fn service(
     Ok(long_work::run(is_long, || Json(described).into_response()))
 }
 
-pub(super) async fn instances(
+pub(crate) async fn instances(
     State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
@@ -165,7 +165,7 @@ pub(super) async fn instances(
     Ok(long_work::run(is_long, || Json(list).into_response()))
 }
 
-pub(super) async fn callers(
+pub(crate) async fn callers(
     State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
@@ -173,7 +173,7 @@ pub(super) async fn callers(
     Ok(Json(parts.monitor.list_callers(&service).await?))
 }
 
-pub(super) async fn history(
+pub(crate) async fn history(
     State(parts): State<Parts>,
     Service(service): Service,
     Query(HistoryQuery { limit }): Query<HistoryQuery>,
@@ -187,7 +187,7 @@ pub(super) async fn history(
     ))
 }
 
-pub(super) async fn load(
+pub(crate) async fn load(
     State(parts): State<Parts>,
     Service(service): Service,
     Query(query): Query<LoadQuery>,
@@ -211,7 +211,7 @@ pub(super) async fn load(
     ))
 }
 
-pub(super) async fn timeline(
+pub(crate) async fn timeline(
     State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
@@ -221,7 +221,7 @@ pub(super) async fn timeline(
 }
 
 /// Without `wait_ms`, returns the acks as they are. With it, fails unless they become complete.
-pub(super) async fn acks(
+pub(crate) async fn acks(
     State(parts): State<Parts>,
     Service(service): Service,
     Query(query): Query<AcksQuery>,

@@ -20,13 +20,13 @@ use crate::errors::from_invalid;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct ListQuery {
+pub(crate) struct ListQuery {
     service: String,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Start {
+pub(crate) struct Start {
     group: String,
     #[serde(default)]
     with: BTreeMap<String, String>,
@@ -72,14 +72,14 @@ enum IfNoData {
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Steer {
+pub(crate) struct Steer {
     expected_id: u64,
     group: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Checked {
+pub(crate) struct Checked {
     expected_id: u64,
     group: Option<String>,
     checked_step: Option<u32>,
@@ -87,13 +87,13 @@ pub(super) struct Checked {
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Promote {
+pub(crate) struct Promote {
     expected_id: u64,
     group: Option<String>,
     all: bool,
 }
 
-pub(super) async fn list(
+pub(crate) async fn list(
     State(parts): State<Parts>,
     Query(ListQuery { service }): Query<ListQuery>,
 ) -> Answer<ListRolloutsResponse> {
@@ -105,7 +105,7 @@ pub(super) async fn list(
     ))
 }
 
-pub(super) async fn get(
+pub(crate) async fn get(
     State(parts): State<Parts>,
     Service(service): Service,
     _: Query<Empty>,
@@ -116,7 +116,7 @@ pub(super) async fn get(
     ))
 }
 
-pub(super) async fn start(
+pub(crate) async fn start(
     State(parts): State<Parts>,
     change: Change<Start>,
 ) -> Answer<StartRolloutResponse> {
@@ -159,7 +159,7 @@ pub(super) async fn start(
     ))
 }
 
-pub(super) async fn pause(
+pub(crate) async fn pause(
     State(parts): State<Parts>,
     change: Change<Steer>,
 ) -> Answer<SteerRolloutResponse> {
@@ -171,14 +171,14 @@ pub(super) async fn pause(
     .await
 }
 
-pub(super) async fn resume(
+pub(crate) async fn resume(
     State(parts): State<Parts>,
     change: Change<Checked>,
 ) -> Answer<SteerRolloutResponse> {
     steer(&parts, RolloutAction::Resume, change, |body| body).await
 }
 
-pub(super) async fn promote(
+pub(crate) async fn promote(
     State(parts): State<Parts>,
     change: Change<Promote>,
 ) -> Answer<SteerRolloutResponse> {
@@ -195,7 +195,7 @@ pub(super) async fn promote(
     .await
 }
 
-pub(super) async fn abort(
+pub(crate) async fn abort(
     State(parts): State<Parts>,
     change: Change<Checked>,
 ) -> Answer<SteerRolloutResponse> {

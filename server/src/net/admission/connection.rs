@@ -9,7 +9,7 @@ use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{ConnectedCallers, Protocol};
 use crate::net::admission::limits::subscriptions_max;
-use crate::net::admission::methods::Method;
+use crate::net::admission::methods::{Method, Methods};
 use crate::net::admission::pressure_level::MemoryPressure;
 use crate::net::admission::quota::{Quota, Quotas};
 use crate::net::admission::refusal::Refusals;
@@ -22,7 +22,7 @@ pub(crate) struct Admission {
     pub(crate) pressure: watch::Sender<MemoryPressure>,
     /// In bytes.
     pub(super) memory_limit: Option<usize>,
-    pub(super) http_methods: Vec<&'static Method>,
+    pub(super) methods: Methods,
     pub(crate) refusals: Refusals,
     pub(crate) requests: RequestMetrics,
     quotas: Quotas,
@@ -52,12 +52,12 @@ impl Admission {
     pub(crate) fn new(
         memory_limit: Option<usize>,
         callers: Arc<ConnectedCallers>,
-        http_methods: Vec<&'static Method>,
+        methods: Methods,
     ) -> Admission {
         Admission {
             pressure: watch::Sender::new(MemoryPressure::Normal),
             memory_limit,
-            http_methods,
+            methods,
             refusals: Refusals::default(),
             requests: RequestMetrics::default(),
             quotas: Quotas::new(subscriptions_max(memory_limit)),

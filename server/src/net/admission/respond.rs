@@ -20,7 +20,7 @@ use tracing::{Instrument as _, debug, debug_span};
 use crate::net::admission::connection::{Call, Connection};
 use crate::net::admission::http_error::HttpError;
 use crate::net::admission::limits::HEADERS_MAX;
-use crate::net::admission::methods::Method;
+use crate::net::admission::methods::{Method, Methods};
 use crate::net::admission::refusal::Refusal;
 use crate::net::admission::response_body::ResponseBody;
 
@@ -81,7 +81,7 @@ where
                 .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")),
         };
         let method = classify(
-            &self.connection.admission.http_methods,
+            &self.connection.admission.methods,
             &request,
             is_grpc,
             self.protocols,
@@ -150,7 +150,7 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
 }
 
 fn classify<B>(
-    http_methods: &[&'static Method],
+    methods: &Methods,
     request: &Request<B>,
     is_grpc: bool,
     protocols: Protocols,
@@ -158,11 +158,11 @@ fn classify<B>(
     if request.headers().len() > HEADERS_MAX {
         Err(Refusal::TooManyHeaders)
     } else if is_grpc {
-        Method::find_grpc(request.uri().path())
+        methods.find_grpc(request.uri().path())
     } else if matches!(protocols, Protocols::Eureka) {
-        Method::find_eureka(request.method(), request.uri().path())
+        methods.find_eureka(request.method(), request.uri().path())
     } else {
-        Method::find_http(http_methods, request.method(), request.uri().path())
+        methods.find_http(request.method(), request.uri().path())
     }
 }
 
@@ -170,9 +170,15 @@ fn classify<B>(
 mod tests {
     use super::*;
     use crate::auth::access::Access;
-    use crate::net::admission::methods::{self, Kind};
+    use crate::net::admission::methods::{Api, Kind};
 
-    static METRICS: Method = methods::get("/metrics", Access::Read, Kind::LongRead);
+    static METRICS: Method = Method {
+        api: Api::Get,
+        path: "/metrics",
+        access: Access::Read,
+        kind: Kind::LongRead,
+        action: "read access",
+    };
 
     #[test]
     fn request_with_many_headers_or_an_unknown_path_is_refused() {
@@ -181,7 +187,10 @@ mod tests {
                 request.header(format!("x-{number}"), "1")
             });
             classify(
-                &[&METRICS],
+                &Methods {
+                    http: vec![&METRICS],
+                    ..Methods::default()
+                },
                 &request.body(()).expect("a request"),
                 false,
                 Protocols::Both,

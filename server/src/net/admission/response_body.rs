@@ -85,11 +85,12 @@ mod tests {
     use crate::auth::client_connection::ClientConnection;
     use crate::net::admission::connection::Admission;
     use crate::net::admission::limits::UNSENT_BYTES_MAX;
+    use crate::net::admission::methods::Methods;
     use crate::net::admission::pressure_level::MemoryPressure;
 
     #[tokio::test(start_paused = true)]
     async fn response_to_a_slow_client_waits_only_under_memory_pressure() {
-        let admission = Arc::new(Admission::new(None, Arc::default(), Vec::new()));
+        let admission = Arc::new(Admission::new(None, Arc::default(), Methods::default()));
         let pressure = admission.pressure.clone();
         pressure.send_replace(MemoryPressure::Normal);
         let client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());

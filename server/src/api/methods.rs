@@ -1,0 +1,266 @@
+//! The table of all requests that a replica serves. A request without a row is refused.
+//!
+//! A row is one operation: the access that it needs, and its paths in gRPC, HTTP and Eureka's API.
+//! So no protocol can ask for less than another one. `http/openapi.toml` documents the HTTP routes.
+
+use std::sync::LazyLock;
+
+use axum::Router;
+use axum::handler::Handler;
+use axum::routing::{MethodRouter, get, post};
+
+use crate::api::http::routes::{ApiState, openapi};
+use crate::api::http::{changes, console, events, prometheus_targets, reads, rollouts};
+use crate::auth::access::Access::{
+    self, Backup, Deploy, Identify, Operate, Probe, Read, Register, Replicate, Report,
+};
+use crate::callers::connected::Protocol::{Watch, Xds};
+use crate::net::admission::methods::Api::{self, Delete, Get, Post, Put};
+use crate::net::admission::methods::Kind::{
+    self, Change, Follow, Keepalive, LongRead, Lookup, Peer, Stream, Subscription,
+};
+use crate::net::admission::methods::{Method, Methods};
+
+const READS: &str = "read access";
+const REGISTERS: &str = "registration of instances";
+const REPLICATES: &str = "message between replicas";
+
+/// The most frequent requests are first.
+#[rustfmt::skip]
+static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
+    grpc("/trimtab.v1.Discovery/Resolve", Read, Lookup, READS)
+        .eureka(Get, "/eureka/apps/delta")
+        .eureka(Get, "/eureka/apps")
+        .eureka(Get, "/eureka/apps/{app}")
+        .eureka(Get, "/eureka/vips/{name}")
+        .eureka(Get, "/eureka/apps/{app}/{id}"),
+    grpc("/trimtab.v1.Discovery/Watch", Read, Subscription(Watch), READS),
+    grpc("/trimtab.v1.Discovery/ListServices", Read, LongRead, READS),
+
+    grpc("/trimtab.v1.Registration/Register", Register, Change, REGISTERS)
+        .eureka(Post, "/eureka/apps/{app}"),
+    grpc("/trimtab.v1.Registration/RegisterBatch", Register, Change, REGISTERS),
+    grpc("/trimtab.v1.Registration/SetStatus", Register, Change, REGISTERS)
+        .eureka(Put, "/eureka/apps/{app}/{id}/status")
+        .eureka(Delete, "/eureka/apps/{app}/{id}/status"),
+    grpc("/trimtab.v1.Registration/Deregister", Register, Change, REGISTERS)
+        .eureka(Delete, "/eureka/apps/{app}/{id}"),
+    grpc("/trimtab.v1.Registration/Keepalive", Register, Keepalive, REGISTERS)
+        .eureka(Put, "/eureka/apps/{app}/{id}"),
+
+    grpc("/trimtab.v1.Routing/GetRevision", Read, Lookup, READS),
+    grpc("/trimtab.v1.Routing/GetRoute", Read, Lookup, READS),
+    grpc("/trimtab.v1.Routing/History", Read, LongRead, READS)
+        .get("/api/v1/services/{service}/history", reads::history),
+    grpc("/trimtab.v1.Routing/Describe", Read, LongRead, READS)
+        .get("/api/v1/services/{service}", reads::service)
+        .get("/api/v1/services/{service}/callers", reads::callers)
+        .get("/api/v1/services/{service}/instances", reads::instances)
+        .get("/api/v1/services/{service}/load", reads::load),
+    grpc("/trimtab.v1.Routing/DescribeAll", Read, LongRead, READS)
+        .get("/api/v1/services", reads::services)
+        .get("/api/v1/map", reads::map)
+        .get("/api/v1/prometheus", prometheus_targets::get),
+    grpc("/trimtab.v1.Routing/Acks", Read, Follow, READS)
+        .get("/api/v1/services/{service}/acks", reads::acks),
+    grpc("/trimtab.v1.Routing/Shift", Deploy, Change,
+        "trimtab switch, canary, shift, policy or rules")
+        .post("/api/v1/services/{service}/canary", changes::canary)
+        .post("/api/v1/services/{service}/shift", changes::shift)
+        .post("/api/v1/services/{service}/switch", changes::switch)
+        .post("/api/v1/services/{service}/policy", changes::policy)
+        .post("/api/v1/services/{service}/rules", changes::rules),
+    grpc("/trimtab.v1.Routing/Rollback", Deploy, Change, "trimtab rollback")
+        .post("/api/v1/services/{service}/rollback", changes::rollback),
+    grpc("/trimtab.v1.Routing/Teardown", Deploy, Change, "trimtab teardown")
+        .post("/api/v1/services/{service}/teardown", changes::teardown),
+    grpc("/trimtab.v1.Routing/AdjustInstance", Deploy, Change,
+        "trimtab instance drain, undrain or capacity")
+        .post("/api/v1/services/{service}/instances/{instance}/drain", changes::drain)
+        .post("/api/v1/services/{service}/instances/{instance}/undrain", changes::undrain)
+        .post("/api/v1/services/{service}/instances/{instance}/capacity", changes::capacity),
+    grpc("/trimtab.v1.Routing/Forget", Operate, Change, "trimtab forget")
+        .post("/api/v1/services/{service}/forget", changes::forget),
+
+    grpc("/trimtab.v1.Rollouts/GetRollout", Read, LongRead, READS)
+        .get("/api/v1/services/{service}/rollout", rollouts::get),
+    grpc("/trimtab.v1.Rollouts/ListRollouts", Read, LongRead, READS)
+        .get("/api/v1/rollouts", rollouts::list),
+    grpc("/trimtab.v1.Rollouts/InspectMetrics", Deploy, Follow, "trimtab check"),
+    grpc("/trimtab.v1.Rollouts/StartRollout", Deploy, Change, "trimtab rollout start")
+        .post("/api/v1/services/{service}/rollout", rollouts::start),
+    grpc("/trimtab.v1.Rollouts/SteerRollout", Deploy, Change,
+        "trimtab rollout pause, resume, promote or abort")
+        .post("/api/v1/services/{service}/rollout/pause", rollouts::pause)
+        .post("/api/v1/services/{service}/rollout/resume", rollouts::resume)
+        .post("/api/v1/services/{service}/rollout/promote", rollouts::promote)
+        .post("/api/v1/services/{service}/rollout/abort", rollouts::abort),
+
+    grpc("/trimtab.v1.Sources/Sync", Access::Sync, Stream, "sync of a source"),
+    grpc("/trimtab.v1.Sources/ListSources", Read, LongRead, READS),
+    grpc("/trimtab.v1.Sources/AllowSource", Operate, Change, "trimtab source allow or deny"),
+    grpc("/trimtab.v1.Sources/RemoveSource", Operate, Change, "trimtab source remove"),
+
+    grpc("/trimtab.v1.Cluster/Status", Read, LongRead, READS)
+        .get("/api/v1/cluster", reads::cluster),
+    grpc("/trimtab.v1.Cluster/GetReplicaId", Identify, Lookup, READS),
+    grpc("/trimtab.v1.Cluster/ListRevoked", Read, Lookup, READS),
+    grpc("/trimtab.v1.Cluster/ListClients", Operate, LongRead, "trimtab auth callers"),
+    grpc("/trimtab.v1.Cluster/SaveSnapshot", Backup, LongRead, "trimtab snapshot save"),
+    grpc("/trimtab.v1.Cluster/Revoke", Operate, Change, "trimtab auth revoke or restore"),
+    grpc("/trimtab.v1.Cluster/TestWebhook", Operate, LongRead, "trimtab cluster test-webhook"),
+    grpc("/trimtab.v1.Cluster/AddReplica", Operate, Change, "trimtab cluster add"),
+    grpc("/trimtab.v1.Cluster/PromoteReplica", Operate, Change, "trimtab cluster promote"),
+    grpc("/trimtab.v1.Cluster/RemoveReplica", Operate, Change, "trimtab cluster remove"),
+    grpc("/trimtab.v1.Cluster/ReadmitReplica", Operate, Change, "trimtab cluster readmit"),
+    grpc("/trimtab.v1.Cluster/TransferLeadership", Operate, Change, "trimtab cluster transfer"),
+
+    grpc("/trimtab.internal.v1.Peer/Raft", Replicate, Peer, REPLICATES),
+    grpc("/trimtab.internal.v1.Peer/InstallSnapshot", Replicate, Peer, REPLICATES),
+    grpc("/trimtab.internal.v1.Peer/ForwardKeepalives", Replicate, Peer, REPLICATES),
+    grpc("/trimtab.internal.v1.Peer/Heartbeat", Replicate, Peer, REPLICATES),
+    grpc("/trimtab.internal.v1.Peer/Query", Replicate, Peer, REPLICATES),
+    grpc("/trimtab.internal.v1.Peer/Identify", Replicate, Peer, REPLICATES),
+
+    grpc("/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources",
+        Read, Subscription(Xds), READS),
+    grpc("/envoy.service.load_stats.v3.LoadReportingService/StreamLoadStats",
+        Report, Stream, "load report"),
+    grpc("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
+        Report, Stream, "load report"),
+
+    grpc("/grpc.health.v1.Health/Check", Read, Lookup, READS),
+    grpc("/grpc.health.v1.Health/Watch", Read, Stream, READS),
+    grpc("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Read, Stream, READS),
+    grpc("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Read, Stream, READS),
+
+    row(Probe, Lookup, READS).http_port("/livez").http_port("/readyz"),
+    row(Read, LongRead, READS).http_port("/metrics"),
+    row(Read, Follow, READS).get("/api/v1/events", events::get),
+    row(Read, Lookup, READS)
+        .get("/api/v1/session", reads::session)
+        .get("/api/v1/services/{service}/timeline", reads::timeline)
+        .get("/openapi.json", openapi)
+        .get("/", console::page)
+        .get("/services/{service}", console::page)
+        .get("/cluster", console::page)
+        .get("/map", console::page)
+        .get("/assets/{*file}", console::asset),
+]);
+
+struct Row {
+    access: Access,
+    kind: Kind,
+    action: &'static str,
+    methods: Vec<(Method, Server)>,
+}
+
+/// The server that answers a method.
+enum Server {
+    Grpc,
+    Eureka,
+    /// The main port and the HTTP port both call this handler.
+    Http(Box<MethodRouter<ApiState>>),
+    /// Only the HTTP port answers it, with a handler of its own.
+    HttpPort,
+}
+
+/// All methods, for admission.
+pub(crate) fn all() -> Methods {
+    let mut all = Methods::default();
+    for (method, server) in TABLE.iter().flat_map(|row| &row.methods) {
+        match server {
+            Server::Grpc => all.grpc.push(method),
+            Server::Eureka => all.eureka.push(method),
+            Server::Http(_) | Server::HttpPort => all.http.push(method),
+        }
+    }
+    all
+}
+
+/// The routes of the HTTP API and of the console.
+pub(crate) fn http_routes() -> Router<ApiState> {
+    let methods = TABLE.iter().flat_map(|row| &row.methods);
+    methods.fold(Router::new(), |router, (method, server)| match server {
+        Server::Http(handler) => router.route(method.path, MethodRouter::clone(handler)),
+        _ => router,
+    })
+}
+
+/// The paths that only the HTTP port answers.
+pub(crate) fn paths_of_http_port() -> impl Iterator<Item = &'static str> {
+    let methods = TABLE.iter().flat_map(|row| &row.methods);
+    methods.filter_map(|(method, server)| matches!(server, Server::HttpPort).then_some(method.path))
+}
+
+/// `action` says what a user does to send the request. Refusals name it.
+fn row(access: Access, kind: Kind, action: &'static str) -> Row {
+    Row {
+        access,
+        kind,
+        action,
+        methods: Vec::new(),
+    }
+}
+
+fn grpc(path: &'static str, access: Access, kind: Kind, action: &'static str) -> Row {
+    row(access, kind, action).with(Api::Grpc, path, Server::Grpc)
+}
+
+impl Row {
+    fn get<T: 'static>(self, path: &'static str, handler: impl Handler<T, ApiState>) -> Row {
+        self.with(Get, path, Server::Http(Box::new(get(handler))))
+    }
+
+    fn post<T: 'static>(self, path: &'static str, handler: impl Handler<T, ApiState>) -> Row {
+        self.with(Post, path, Server::Http(Box::new(post(handler))))
+    }
+
+    fn http_port(self, path: &'static str) -> Row {
+        self.with(Get, path, Server::HttpPort)
+    }
+
+    fn eureka(self, api: Api, path: &'static str) -> Row {
+        self.with(api, path, Server::Eureka)
+    }
+
+    fn with(mut self, api: Api, path: &'static str, server: Server) -> Row {
+        let method = Method {
+            api,
+            path,
+            access: self.access,
+            kind: self.kind,
+            action: self.action,
+        };
+        self.methods.push((method, server));
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn openapi_describes_exactly_the_routes_of_the_api() {
+        let description: Value = serde_json::from_str(include_str!("http/openapi.json")).unwrap();
+        let paths = description["paths"].as_object().unwrap().iter();
+        let described = paths.flat_map(|(path, verbs)| {
+            verbs
+                .as_object()
+                .unwrap()
+                .keys()
+                .map(move |verb| format!("{verb} {path}"))
+        });
+        let is_api =
+            |path: &str| path.starts_with("/api/") || paths_of_http_port().any(|own| own == path);
+        let served = all().http.into_iter().filter(|method| is_api(method.path));
+        let served =
+            served.map(|method| format!("{:?} {}", method.api, method.path).to_lowercase());
+        assert_eq!(BTreeSet::from_iter(described), BTreeSet::from_iter(served));
+    }
+}
