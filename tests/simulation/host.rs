@@ -14,7 +14,7 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, MessageType};
 use tokio::sync::oneshot::channel;
 use trimtab_proto::v1::WatchResponse;
-use trimtab_registry::command::{Command, MoveRollout};
+use trimtab_registry::command::Command;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::state::Registry;
 use trimtab_server::api::grpc::watch_protocol::WatchStream;
@@ -48,6 +48,7 @@ use self::store::SimulatedStore;
 use crate::disk::Disk;
 use crate::packet::{Answer, Node, Outbox, Packet, Reply};
 use crate::planted::Planted;
+use crate::rollouts::DecidedMove;
 
 mod blocked_disk;
 mod controller;
@@ -96,8 +97,8 @@ pub(crate) struct Done {
     pub(crate) voted_for: Option<u64>,
     /// Leases whose expiry was proposed, and the encoded command.
     pub(crate) proposed_expiries: Vec<(Vec<LeaseKey>, Bytes)>,
-    /// The moves of rollouts that it decided, each with the term of the decision.
-    pub(crate) moves: Vec<(u64, MoveRollout)>,
+    /// The moves of rollouts that it decided.
+    pub(crate) moves: Vec<DecidedMove>,
 }
 
 /// What a process starts with: its replica and its disk.

@@ -265,8 +265,8 @@ impl World {
             self.heard
                 .expiry_proposed(self.now, &keys, command, &self.ledger);
         }
-        for (term, command) in done.moves {
-            self.move_decided(replica, term, command);
+        for decided in done.moves {
+            self.move_decided(replica, decided);
         }
         self.ledger.now = self.now;
         for round in done.rounds {

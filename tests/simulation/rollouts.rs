@@ -15,6 +15,7 @@ use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::Move;
 use trimtab_registry::route::WHOLE;
+use trimtab_registry::state::Registry;
 use trimtab_server::callers::reports::totals::Subject;
 
 pub(crate) use self::checks::RolloutLedger;
@@ -34,6 +35,14 @@ pub(crate) const BASELINE_MS: u64 = 36_000;
 
 /// A service and one of its groups.
 type Release = (ServiceName, GroupName);
+
+/// A move, with the term and the registry in which a leader has decided it.
+#[derive(Debug)]
+pub(crate) struct DecidedMove {
+    pub(crate) term: u64,
+    pub(crate) seen: Registry,
+    pub(crate) command: MoveRollout,
+}
 
 fn release(service: &str, group: &str) -> Release {
     let service = ServiceName::parse(service).expect("a name");
@@ -121,13 +130,18 @@ impl World {
         }
     }
 
-    /// Lets a replica propose the move that it decided in `term`. A task of its own does that in
+    /// Lets a replica propose the move that it has decided. A task of its own does that in
     /// production, so it can be late. Sometimes another replica leads by then.
-    pub(crate) fn move_decided(&mut self, replica: u64, term: u64, command: MoveRollout) {
+    pub(crate) fn move_decided(&mut self, replica: u64, decided: DecidedMove) {
+        let DecidedMove {
+            term,
+            seen,
+            command,
+        } = decided;
         if self.are_rollouts_over {
             return;
         }
-        self.ledger.rollouts.decided(term, &command);
+        self.ledger.rollouts.decided(term, seen, &command);
         let mut delay = 1;
         // An incident causes many checkpoints. No leader would last until its step back.
         let is_spared = self.ledger.rollouts.has_incidents && command.to == Move::Stay;

@@ -18,6 +18,7 @@ use trimtab_server::raft::request::Input;
 use super::Host;
 use crate::packet::{Node, Request};
 use crate::planted::Planted;
+use crate::rollouts::DecidedMove;
 use crate::rollouts::baseline;
 
 /// How long a replica has to answer a poll in milliseconds, as in production.
@@ -128,7 +129,11 @@ impl Host {
         }
         for decision in controller.judge(&polling.registry, &polling.poll, self.now) {
             match decision {
-                Decision::Move(command) => self.done.moves.push((polling.term, command)),
+                Decision::Move(command) => self.done.moves.push(DecidedMove {
+                    term: polling.term,
+                    seen: polling.registry.clone(),
+                    command,
+                }),
                 Decision::TearDown { .. } => panic!("no plan asks for {decision:?}"),
             }
         }

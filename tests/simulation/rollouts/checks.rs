@@ -30,8 +30,8 @@ pub(crate) struct RolloutLedger {
     pub(crate) has_incidents: bool,
     pub(super) outage_until: u64,
     pub(super) silence: Range<u64>,
-    /// The rollout, the time and the term of each decision.
-    decisions: BTreeSet<(Revision, u64, u64)>,
+    /// The registry that the leader saw, by the rollout, the time and the term of its decision.
+    decisions: BTreeMap<(Revision, u64, u64), Registry>,
     steps: BTreeMap<Revision, CurrentStep>,
     /// The releases that were rolled back, and not retried since.
     rolled_back: BTreeSet<Release>,
@@ -91,8 +91,9 @@ impl RolloutLedger {
     }
 
     /// Records the term in which a leader decided on a move.
-    pub(super) fn decided(&mut self, term: u64, command: &MoveRollout) {
-        self.decisions.insert((command.id, command.at_ms, term));
+    pub(super) fn decided(&mut self, term: u64, seen: Registry, command: &MoveRollout) {
+        self.decisions
+            .insert((command.id, command.at_ms, term), seen);
     }
 
     /// Describes a rollout that has not ended, and has no lasting reason to be held.
@@ -126,12 +127,14 @@ impl RolloutLedger {
         is_accepted: bool,
     ) -> Result<(), String> {
         if let Command::MoveRollout(asked) = command {
-            let is_in_term = self.decisions.contains(&(asked.id, asked.at_ms, at.term));
-            self.counts.late_moves += u64::from(!is_in_term);
+            let seen = self.decisions.get(&(asked.id, asked.at_ms, at.term));
+            self.counts.late_moves += u64::from(seen.is_none());
             if let Some(old) = before.rollouts().get(asked.id).filter(|_| is_accepted) {
-                ensure(is_in_term, "a move was applied in a later term")?;
+                let seen = seen.ok_or("a move was applied in a later term")?;
+                // A control can become ready while a hold is on its way. The next move then rolls
+                // back, which `unanswered` checks.
+                check_promises(seen, old, asked)?;
                 self.check_move(old, asked, time)?;
-                check_promises(before, old, asked)?;
             }
         }
         if is_accepted {
