@@ -13,8 +13,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 #[cfg(unix)]
-use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{OFlags, fcntl_setfl};
 use serde::Deserialize;
 use tokio::sync::oneshot;
@@ -27,6 +27,7 @@ use trimtab_registry::state::Registry;
 
 use self::line::Line;
 use self::requests::{Added, InstanceLines, RepeatedRequests};
+use crate::tasks::TaskFailures;
 
 mod line;
 mod requests;
@@ -117,7 +118,7 @@ impl Audit {
     ///
     /// # Errors
     /// The system allows no more threads.
-    pub fn start(path: PathBuf) -> io::Result<Audit> {
+    pub(crate) fn start(path: PathBuf, failures: Arc<TaskFailures>) -> io::Result<Audit> {
         let (queue, entries) = channel();
         let shared = Arc::new(Shared {
             path,
@@ -127,7 +128,7 @@ impl Audit {
             waits_since: Mutex::default(),
             problem: Mutex::default(),
         });
-        let writer = Writer {
+        let mut writer = Writer {
             shared: Arc::clone(&shared),
             cluster: 0,
             requests: RepeatedRequests::default(),
@@ -137,7 +138,7 @@ impl Audit {
         };
         thread::Builder::new()
             .name("trimtab-audit".to_owned())
-            .spawn(move || writer.run(&entries))?;
+            .spawn(move || failures.restart_at_panic("audit", || writer.run(&entries)))?;
         Ok(Audit(Some(Arc::new(Inner {
             queue,
             shared,
@@ -151,7 +152,7 @@ impl Audit {
         let (sender, newest) = oneshot::channel();
         inner.send(Entry::Cluster(cluster, sender));
         if let Ok(Ok(newest)) = timeout(BLOCKED_AFTER, newest).await {
-            *locked(&inner.written) = newest;
+            *inner.written.lock() = newest;
         }
     }
 
@@ -196,7 +197,7 @@ impl Audit {
     fn changes(&self, registry: &Registry, changes: impl FnOnce() -> Vec<Entry>) {
         let Some(inner) = &self.0 else { return };
         let applied = registry.applied().revision();
-        let mut written = locked(&inner.written);
+        let mut written = inner.written.lock();
         let before = written.unwrap_or(applied);
         *written = Some(applied.max(before));
         let new = changes()
@@ -215,13 +216,13 @@ impl Audit {
     /// Why the file cannot be written.
     pub(crate) fn problem(&self) -> Option<String> {
         let shared = &self.0.as_ref()?.shared;
-        let waited = locked(&shared.waits_since).map(|since| since.elapsed());
+        let waited = shared.waits_since.lock().map(|since| since.elapsed());
         match waited.filter(|waited| *waited >= BLOCKED_AFTER) {
             Some(waited) => {
                 let (path, seconds) = (shared.path.display(), waited.as_secs());
                 Some(format!("{path}: it has been blocked for {seconds} s"))
             }
-            None => locked(&shared.problem).clone(),
+            None => shared.problem.lock().clone(),
         }
     }
 
@@ -256,9 +257,9 @@ impl Shared {
 
     /// Runs an operation on the file. If it blocks, the cluster has an alarm.
     fn with_file<T>(&self, operation: impl FnOnce(&Path) -> T) -> T {
-        *locked(&self.waits_since) = Some(Instant::now());
+        *self.waits_since.lock() = Some(Instant::now());
         let result = operation(&self.path);
-        *locked(&self.waits_since) = None;
+        *self.waits_since.lock() = None;
         result
     }
 }
@@ -277,7 +278,7 @@ struct Writer {
 
 impl Writer {
     /// Runs until the replica has stopped.
-    fn run(mut self, entries: &Receiver<Entry>) {
+    fn run(&mut self, entries: &Receiver<Entry>) {
         loop {
             let next = entries.recv_timeout(INTERVAL);
             let is_over = matches!(next, Err(RecvTimeoutError::Disconnected));
@@ -357,7 +358,7 @@ impl Writer {
             Err(error) => Some(format!("{}: {error}", path.display())),
         };
         self.failed_at = problem.as_ref().map(|_| now);
-        let mut before = locked(&self.shared.problem);
+        let mut before = self.shared.problem.lock();
         if let (None, Some(problem)) = (&*before, &problem) {
             tracing::warn!(problem, "cannot write the audit file; changes continue");
         }
@@ -406,8 +407,4 @@ fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
     let mut written = lines.filter_map(|line| serde_json::from_slice::<Written>(line).ok());
     let newest = written.find(|line| line.cluster == format!("{cluster:016x}"))?;
     Some(Revision(newest.revision))
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

@@ -128,8 +128,9 @@ impl Node {
         let mut storage = open_storage(&config, is_restart)?;
         let webhook = Sender::new(config.webhook.clone()).await?;
         let stores = CallerStores::new();
-        let acceptor = acceptor(&config, &stores.connected)?;
         let (stop, closing) = (CancellationToken::new(), CancellationToken::new());
+        let tasks = Supervisor::new(closing.clone(), Arc::default());
+        let acceptor = acceptor(&tasks, &config, &stores.connected)?;
 
         // Create or join a cluster.
         let mut ports = Ports::open(config.listeners, &acceptor, &stop)?;
@@ -185,7 +186,6 @@ impl Node {
         let raft = start::start(replica_config, storage, peers.clone(), dispatcher)?;
 
         // Start the other parts. Each gets the handles of those that it needs.
-        let tasks = Supervisor::new(closing.clone(), Arc::default());
         let (tls, data_dir) = (config.tls.as_deref(), config.data_dir.clone());
         let cluster = Cluster::start(&tasks, raft, peers, disk, startup, stop);
         let callers = Callers::start(&tasks, &cluster, stores, tls, data_dir, is_restart);
@@ -308,7 +308,11 @@ fn open_storage(config: &Config, has_log: bool) -> Result<Storage, StorageError>
     )
 }
 
-fn acceptor(config: &Config, callers: &Arc<ConnectedCallers>) -> Result<Acceptor, NodeError> {
+fn acceptor(
+    tasks: &Supervisor,
+    config: &Config,
+    callers: &Arc<ConnectedCallers>,
+) -> Result<Acceptor, NodeError> {
     let memory_limit =
         (config.memory_limit).or_else(|| memory_overload::system_limit("/".as_ref()));
     Ok(Acceptor {
@@ -321,7 +325,8 @@ fn acceptor(config: &Config, callers: &Arc<ConnectedCallers>) -> Result<Acceptor
         tls: config.tls.clone(),
         connections: OpenConnections::default(),
         audit: match &config.audit {
-            Some(path) => Audit::start(path.clone()).map_err(NodeError::Audit)?,
+            Some(path) => Audit::start(path.clone(), Arc::clone(tasks.failures()))
+                .map_err(NodeError::Audit)?,
             None => Audit::default(),
         },
     })

@@ -7,7 +7,7 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,16 +130,7 @@ impl Supervisor {
             let mut backoff = Backoff::new(RESTART_FIRST, RESTART_MAX);
             let mut started = Instant::now();
             while let Err(panic) = AssertUnwindSafe(start()).catch_unwind().await {
-                let message = panic_message(panic.as_ref());
-                error!(
-                    task = name,
-                    error = message,
-                    "a task has panicked, and is restarted"
-                );
-                failures
-                    .restarted
-                    .lock()
-                    .insert(name, (Instant::now(), message));
+                failures.record_restart(name, panic.as_ref());
                 if started.elapsed() > SHOWN_FOR {
                     backoff.reset();
                 }
@@ -152,6 +143,27 @@ impl Supervisor {
 }
 
 impl TaskFailures {
+    /// As [`Supervisor::restarting`], for blocking work on the current thread.
+    pub(crate) fn restart_at_panic(&self, name: &'static str, mut work: impl FnMut()) {
+        let mut backoff = Backoff::new(RESTART_FIRST, RESTART_MAX);
+        while let Err(panic) = catch_unwind(AssertUnwindSafe(&mut work)) {
+            self.record_restart(name, panic.as_ref());
+            std::thread::sleep(backoff.next(&mut rand::rng()));
+        }
+    }
+
+    fn record_restart(&self, name: &'static str, panic: &(dyn Any + Send)) {
+        let message = panic_message(panic);
+        error!(
+            task = name,
+            error = message,
+            "a task has panicked, and is restarted"
+        );
+        self.restarted
+            .lock()
+            .insert(name, (Instant::now(), message));
+    }
+
     /// The name and the panic message of each task that was restarted in the last ten minutes.
     pub(crate) fn recent(&self) -> Vec<(&'static str, String)> {
         let restarted = self.restarted.lock();
@@ -225,6 +237,17 @@ mod tests {
         supervisor.wait().await;
         sleep(SHOWN_FOR).await;
         assert_eq!(supervisor.failures.recent(), []);
+    }
+
+    #[test]
+    fn thread_continues_after_a_panic_and_is_reported() {
+        let (failures, mut starts) = (TaskFailures::default(), 0);
+        failures.restart_at_panic("audit", || {
+            starts += 1;
+            assert!(starts > 1, "a bug");
+        });
+        assert_eq!(starts, 2);
+        assert_eq!(failures.recent(), [("audit", "a bug".to_owned())]);
     }
 
     #[tokio::test]

@@ -4,6 +4,7 @@ use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::sync::watch;
@@ -85,6 +86,7 @@ pub(super) struct RaftLoop<O> {
     pub(super) inputs: Receiver<Input>,
     /// Sends tasks to the thread that encodes, writes and reads snapshots.
     pub(super) snapshots: SyncSender<SnapshotTask>,
+    pub(super) snapshot_thread: JoinHandle<()>,
     pub(super) status: watch::Sender<ConsensusStatus>,
     pub(super) shared: Arc<Shared>,
     pub(super) ticker: Ticker,
@@ -113,6 +115,12 @@ impl<O: ApplyListener> RaftLoop<O> {
             }
             self.publish();
             self.shared.stall_detector.round_ended(now);
+            // Otherwise the replica would wait for its result for ever, and the log would grow.
+            if self.snapshot_thread.is_finished() {
+                return Err(FatalError::Panicked(
+                    "the snapshot thread has panicked".to_owned(),
+                ));
+            }
             if let Some(task) = self.ready_handler.due_snapshot_task() {
                 self.start_snapshot_task(task)?;
             }

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::thread;
+use std::thread::{self, JoinHandle};
 
 use super::snapshot::SnapshotTask;
 use crate::raft::request::Input;
@@ -12,9 +12,11 @@ const TASKS_MAX: usize = 1;
 
 /// Starts the thread. It sends its results to `inputs`. It ends when the sender of tasks or the
 /// receiver of `inputs` is dropped.
-pub(super) fn start(inputs: SyncSender<Input>) -> io::Result<SyncSender<SnapshotTask>> {
+pub(super) fn start(
+    inputs: SyncSender<Input>,
+) -> io::Result<(SyncSender<SnapshotTask>, JoinHandle<()>)> {
     let (tasks, taken) = sync_channel::<SnapshotTask>(TASKS_MAX);
-    thread::Builder::new()
+    let thread = thread::Builder::new()
         .name("trimtab-snapshots".to_owned())
         .spawn(move || {
             while let Ok(task) = taken.recv() {
@@ -23,5 +25,5 @@ pub(super) fn start(inputs: SyncSender<Input>) -> io::Result<SyncSender<Snapshot
                 }
             }
         })?;
-    Ok(tasks)
+    Ok((tasks, thread))
 }

@@ -97,10 +97,12 @@ pub fn start<O: ApplyListener + Send + 'static>(
     let stall_limit = config.tick_interval * u32::try_from(stall_limit_ticks).unwrap_or(u32::MAX);
     let shared = Arc::new(Shared::new(stall_limit));
     let stopped = CancellationToken::new();
+    let (snapshots, snapshot_thread) = snapshot_thread::start(inputs.clone())?;
     let raft_loop = RaftLoop {
         ready_handler,
         inputs: taken,
-        snapshots: snapshot_thread::start(inputs.clone())?,
+        snapshots,
+        snapshot_thread,
         status,
         shared: Arc::clone(&shared),
         ticker: Ticker::new(config.tick_interval, Instant::now()),

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::IntoResponse;
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::{StreamExt as _, future, stream};
 use http::Extensions;
 use parking_lot::Mutex;
@@ -28,6 +30,7 @@ use crate::auth::client_connection::ClientConnection;
 use crate::errors::from_invalid;
 use crate::monitor::overview::{Column, Selection};
 use crate::net::admission::http_error::HttpError;
+use crate::tasks::panic_message;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -148,7 +151,10 @@ impl Feeds {
         }
         while let Some(period) = self.period_or_end(&topic) {
             let changes = self.parts.monitor.timeline.changes();
-            let event = self.status(&topic).await;
+            // If a panic ended this task, its viewers would see the last status as a current one.
+            let event = AssertUnwindSafe(self.status(&topic)).catch_unwind().await;
+            let event =
+                event.unwrap_or_else(|panic| Err(Status::internal(panic_message(panic.as_ref()))));
             let problem = |status| encode("problem", &HttpError::from(status).to_json());
             sender.send_replace(event.unwrap_or_else(problem));
             for _ in 0..CHECKS_PER_PERIOD {
