@@ -21,7 +21,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::v1::GroupWeight;
 use crate::{duration, timestamp};
@@ -138,6 +138,22 @@ where
 {
     let is_set = *field != T::default();
     is_set.then_some(field).serialize(serializer)
+}
+
+/// Reads the name of a value of the enum `E` as its number.
+pub(crate) fn from_name<'de, E, D>(deserializer: D) -> Result<i32, D::Error>
+where
+    E: Deserialize<'de> + Into<i32>,
+    D: Deserializer<'de>,
+{
+    E::deserialize(deserializer).map(Into::into)
+}
+
+pub(crate) fn from_milliseconds<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<prost_types::Duration>, D::Error> {
+    let duration = Duration::from_millis(u64::deserialize(deserializer)?);
+    duration.try_into().map(Some).map_err(de::Error::custom)
 }
 
 /// Rounds down to whole microseconds.

@@ -116,7 +116,7 @@ async fn invalid_instance_is_refused_and_the_others_are_written() {
     let described = cluster.operator().describe("catalog").await;
     let alarms = described.expect("described").alarms;
     let kinds: Vec<_> = alarms.iter().map(|alarm| alarm.kind()).collect();
-    assert_eq!(kinds, [AlarmKind::RouteGuessed]);
+    assert_eq!(kinds, [AlarmKind::RouteUnconfirmed]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -126,8 +126,8 @@ fn canary_has_an_alarm_and_can_be_taken_back_after_the_loss_of_all_data() {
     catalog.expect(0, "rollout start catalog v2 --dry-run");
     catalog.expect(0, "rollback catalog v2");
     assert_eq!(catalog.weights(), json!({"v1": 10_000}));
-    assert!(has_alarm(&status, "recovered_split"), "{status:#}");
-    assert!(!has_alarm(&catalog.status(), "recovered_split"));
+    assert!(has_alarm(&status, "route_unconfirmed"), "{status:#}");
+    assert!(!has_alarm(&catalog.status(), "route_unconfirmed"));
 }
 
 #[test]

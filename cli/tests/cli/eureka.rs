@@ -175,7 +175,7 @@ fn after_a_loss_of_data_callers_keep_their_list_and_the_oldest_release_gets_all_
         for (count, (group, port)) in order.into_iter().enumerate() {
             register(address, &instance("catalog", group, port));
             let alarms = registry.json(&["status", "catalog"])["alarms"].to_string();
-            assert_eq!(alarms.contains("route_guessed"), count > 0, "{alarms}");
+            assert_eq!(alarms.contains("route_unconfirmed"), count > 0, "{alarms}");
         }
         assert_eq!(Caller::default().poll(address), Ok(vec![(1001, 1)]));
     }

@@ -2123,11 +2123,9 @@ pub enum AlarmKind {
     RolloutHeld = 17,
     CheckOverdue = 49,
     WeightsBypassed = 50,
-    ServiceEmpty = 52,
     RollingUpdate = 53,
-    RouteGuessed = 19,
+    RouteUnconfirmed = 19,
     SourceSilent = 20,
-    RecoveredSplit = 21,
     NoLeader = 32,
     ReplicaUnreachable = 33,
     ReplicaDisk = 34,
@@ -2171,11 +2169,9 @@ impl AlarmKind {
             Self::RolloutHeld => "ALARM_KIND_ROLLOUT_HELD",
             Self::CheckOverdue => "ALARM_KIND_CHECK_OVERDUE",
             Self::WeightsBypassed => "ALARM_KIND_WEIGHTS_BYPASSED",
-            Self::ServiceEmpty => "ALARM_KIND_SERVICE_EMPTY",
             Self::RollingUpdate => "ALARM_KIND_ROLLING_UPDATE",
-            Self::RouteGuessed => "ALARM_KIND_ROUTE_GUESSED",
+            Self::RouteUnconfirmed => "ALARM_KIND_ROUTE_UNCONFIRMED",
             Self::SourceSilent => "ALARM_KIND_SOURCE_SILENT",
-            Self::RecoveredSplit => "ALARM_KIND_RECOVERED_SPLIT",
             Self::NoLeader => "ALARM_KIND_NO_LEADER",
             Self::ReplicaUnreachable => "ALARM_KIND_REPLICA_UNREACHABLE",
             Self::ReplicaDisk => "ALARM_KIND_REPLICA_DISK",
@@ -2216,11 +2212,9 @@ impl AlarmKind {
             "ALARM_KIND_ROLLOUT_HELD" => Some(Self::RolloutHeld),
             "ALARM_KIND_CHECK_OVERDUE" => Some(Self::CheckOverdue),
             "ALARM_KIND_WEIGHTS_BYPASSED" => Some(Self::WeightsBypassed),
-            "ALARM_KIND_SERVICE_EMPTY" => Some(Self::ServiceEmpty),
             "ALARM_KIND_ROLLING_UPDATE" => Some(Self::RollingUpdate),
-            "ALARM_KIND_ROUTE_GUESSED" => Some(Self::RouteGuessed),
+            "ALARM_KIND_ROUTE_UNCONFIRMED" => Some(Self::RouteUnconfirmed),
             "ALARM_KIND_SOURCE_SILENT" => Some(Self::SourceSilent),
-            "ALARM_KIND_RECOVERED_SPLIT" => Some(Self::RecoveredSplit),
             "ALARM_KIND_NO_LEADER" => Some(Self::NoLeader),
             "ALARM_KIND_REPLICA_UNREACHABLE" => Some(Self::ReplicaUnreachable),
             "ALARM_KIND_REPLICA_DISK" => Some(Self::ReplicaDisk),
@@ -2325,14 +2319,19 @@ pub struct Rollout {
     pub stepped_back_from_basis_points: ::core::option::Option<u32>,
 }
 #[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+#[serde(default)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutPlan {
     #[prost(uint32, repeated, tag = "1")]
     pub steps_basis_points: ::prost::alloc::vec::Vec<u32>,
     #[prost(message, optional, tag = "2")]
+    #[serde(deserialize_with = "crate::json::from_milliseconds")]
     #[serde(rename = "step_time_ms", serialize_with = "crate::json::milliseconds")]
     pub step_time: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "3")]
+    #[serde(deserialize_with = "crate::json::from_milliseconds")]
     #[serde(rename = "bake_ms", serialize_with = "crate::json::milliseconds")]
     pub bake: ::core::option::Option<::prost_types::Duration>,
     #[prost(uint32, repeated, tag = "4")]
@@ -2342,9 +2341,11 @@ pub struct RolloutPlan {
     #[prost(string, repeated, tag = "6")]
     pub thresholds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(enumeration = "IfHeld", tag = "7")]
+    #[serde(deserialize_with = "crate::json::from_name::<crate::v1::IfHeld, _>")]
     #[serde(serialize_with = "crate::json::name::<crate::v1::IfHeld, _, _>")]
     pub if_held: i32,
     #[prost(enumeration = "IfNoData", tag = "8")]
+    #[serde(deserialize_with = "crate::json::from_name::<crate::v1::IfNoData, _>")]
     #[serde(serialize_with = "crate::json::name::<crate::v1::IfNoData, _, _>")]
     pub if_no_data: i32,
     #[prost(bool, tag = "9")]
@@ -2352,9 +2353,11 @@ pub struct RolloutPlan {
     #[prost(string, repeated, tag = "10")]
     pub ignore: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "11")]
+    #[serde(deserialize_with = "crate::json::from_milliseconds")]
     #[serde(rename = "teardown_after_ms", serialize_with = "crate::json::milliseconds")]
     pub teardown_after: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "12")]
+    #[serde(deserialize_with = "crate::json::from_milliseconds")]
     #[serde(rename = "check_timeout_ms", serialize_with = "crate::json::milliseconds")]
     pub check_timeout: ::core::option::Option<::prost_types::Duration>,
     #[prost(string, repeated, tag = "13")]
@@ -2544,11 +2547,13 @@ impl RolloutCause {
     }
 }
 #[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
 #[serde(rename_all = "snake_case")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum IfHeld {
-    #[serde(rename = "unknown")]
+    #[serde(rename = "unknown", skip_deserializing)]
     Unspecified = 0,
     Hold = 1,
     Rollback = 2,
@@ -2576,11 +2581,13 @@ impl IfHeld {
     }
 }
 #[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
 #[serde(rename_all = "snake_case")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum IfNoData {
-    #[serde(rename = "unknown")]
+    #[serde(rename = "unknown", skip_deserializing)]
     Unspecified = 0,
     Hold = 1,
     Continue = 2,

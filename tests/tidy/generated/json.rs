@@ -42,7 +42,6 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "RoutePolicy.slow_start",
         r#"rename = "slow_start_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
     ),
-    // It is a revision, so it stays a number.
     // It is empty in a decoded view.
     ("View.shared_metadata", "skip"),
 ];
@@ -50,8 +49,8 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 /// Enums whose values are written with hyphens, as the flags of the command line take them.
 pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
 
-/// Messages that the HTTP API also reads, in the same JSON.
-const READ: &[&str] = &["NamedValue", "Rule"];
+/// Messages and enums that the HTTP API also reads, in the same JSON.
+const READ: &[&str] = &["IfHeld", "IfNoData", "NamedValue", "RolloutPlan", "Rule"];
 
 /// Makes all types of the package derive `Serialize`.
 pub(super) fn derive(builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
@@ -72,6 +71,7 @@ pub(super) fn derive(builder: Builder, descriptors: &FileDescriptorSet) -> Build
         let derive = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
         builder = builder.type_attribute(path(name), derive);
     }
+    builder = builder.type_attribute(path("RolloutPlan"), "#[serde(default)]");
     for (name, attribute) in attributes.types {
         builder = builder.type_attribute(path(&name), format!("#[serde({attribute})]"));
     }
@@ -120,6 +120,9 @@ impl Attributes {
                 }
                 None => format!("{name}.{}", field.name()),
             };
+            if READ.contains(&name) {
+                self.fields.push((path.clone(), for_reading(field)));
+            }
             let attribute = attribute(&path, field);
             self.fields.push((path, attribute));
         }
@@ -140,7 +143,10 @@ impl Attributes {
             first.ends_with("_UNSPECIFIED"),
             "{name} starts with {first}, not with an _UNSPECIFIED value"
         );
-        let unknown = r#"rename = "unknown""#.to_owned();
+        let mut unknown = r#"rename = "unknown""#.to_owned();
+        if READ.contains(&name) {
+            unknown += ", skip_deserializing";
+        }
         self.fields.push((format!("{name}.{first}"), unknown));
     }
 }
@@ -169,6 +175,16 @@ fn by_rule(field: &FieldDescriptorProto) -> String {
         (Type::String, _, "identity") => NULL_IF_EMPTY.to_owned(),
         (Type::Fixed64, ..) => with("hexadecimal"),
         (Type::Bytes, ..) => with("bytes"),
+        _ => String::new(),
+    }
+}
+
+/// The attribute that reads what [`by_rule`] writes. Empty if the field needs none.
+fn for_reading(field: &FieldDescriptorProto) -> String {
+    let with = |function: &str| format!(r#"deserialize_with = "crate::json::{function}""#);
+    match (field.r#type(), field.type_name()) {
+        (Type::Enum, enumeration) => with(&format!("from_name::<{}, _>", rust_path(enumeration))),
+        (_, ".google.protobuf.Duration") => with("from_milliseconds"),
         _ => String::new(),
     }
 }

@@ -157,5 +157,5 @@ def all_volumes_lost(run):
     run.traffic.from_now().require_only("v1")
     calls.require_only("v1")
     require(stage.group_state("v0") == "dark", f"v0 is {stage.group_state('v0')}")
-    require(not stage.has_alarm("route_guessed"), "the route is a guess")
+    require(not stage.has_alarm("route_unconfirmed"), "the route is a guess")
     return f"{len(before)} instances returned after {seconds:.0f} s; the older group stayed dark, and got 0 calls"

@@ -7,14 +7,14 @@ use axum::extract::State;
 use serde::Deserialize;
 use trimtab_proto::v1::get_rollout_request::Key;
 use trimtab_proto::v1::{
-    self, GetRolloutRequest, GetRolloutResponse, GroupRef, ListRolloutsRequest,
-    ListRolloutsResponse, RolloutAction, RolloutPlan, StartRolloutRequest, StartRolloutResponse,
-    SteerRolloutRequest, SteerRolloutResponse,
+    GetRolloutRequest, GetRolloutResponse, GroupRef, ListRolloutsRequest, ListRolloutsResponse,
+    RolloutAction, RolloutPlan, StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest,
+    SteerRolloutResponse,
 };
 use trimtab_registry::name::GroupName;
 
 use crate::api::Parts;
-use crate::api::http::extract::{Change, Empty, Query, Service, millis};
+use crate::api::http::extract::{Change, Empty, Query, Service};
 use crate::api::http::reads::Answer;
 use crate::errors::from_invalid;
 
@@ -33,41 +33,7 @@ pub(crate) struct Start {
     #[serde(default)]
     replace: bool,
     #[serde(default)]
-    plan: Plan,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Plan {
-    steps_basis_points: Vec<u32>,
-    step_time_ms: Option<u64>,
-    bake_ms: Option<u64>,
-    pause_at_basis_points: Vec<u32>,
-    pause_for_checks: bool,
-    thresholds: Vec<String>,
-    if_held: Option<IfHeld>,
-    if_no_data: Option<IfNoData>,
-    report_only: bool,
-    counters: Vec<String>,
-    queries: Vec<String>,
-    allow_bypass: bool,
-    ignore: Vec<String>,
-    check_timeout_ms: Option<u64>,
-    teardown_after_ms: Option<u64>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum IfHeld {
-    Hold = v1::IfHeld::Hold as isize,
-    Rollback = v1::IfHeld::Rollback as isize,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum IfNoData {
-    Hold = v1::IfNoData::Hold as isize,
-    Continue = v1::IfNoData::Continue as isize,
+    plan: RolloutPlan,
 }
 
 #[derive(Default, Deserialize)]
@@ -131,23 +97,7 @@ pub(crate) async fn start(
         canaries: canaries
             .map(|(service, group)| GroupRef { service, group })
             .collect(),
-        plan: Some(RolloutPlan {
-            steps_basis_points: plan.steps_basis_points,
-            step_time: millis(plan.step_time_ms),
-            bake: millis(plan.bake_ms),
-            pause_at_basis_points: plan.pause_at_basis_points,
-            pause_for_checks: plan.pause_for_checks,
-            thresholds: plan.thresholds,
-            if_held: plan.if_held.map_or(0, |choice| choice as i32),
-            if_no_data: plan.if_no_data.map_or(0, |choice| choice as i32),
-            report_only: plan.report_only,
-            counters: plan.counters,
-            queries: plan.queries,
-            allow_bypass: plan.allow_bypass,
-            ignore: plan.ignore,
-            check_timeout: millis(plan.check_timeout_ms),
-            teardown_after: millis(plan.teardown_after_ms),
-        }),
+        plan: Some(plan),
         replace,
         options: change.options,
     };

@@ -41,7 +41,7 @@ fn without_pods(view: &ServiceView) -> Alarm {
         advice: "Start its Pods. If it was deleted".to_owned(),
         action: command(format!("trimtab forget {service}")),
         ..alarm(
-            AlarmKind::ServiceEmpty,
+            AlarmKind::GroupDown,
             format!("{service} has no Pods, and no caller reports a call. Each call would fail"),
         )
     }

@@ -21,6 +21,6 @@ pub(super) fn alarm_of(view: &ServiceView) -> Option<Alarm> {
              `trimtab shift`. To take it back"
         ),
         action: Some(Action::Rollback(group_ref(service, newest))),
-        ..alarm(AlarmKind::RecoveredSplit, message)
+        ..alarm(AlarmKind::RouteUnconfirmed, message)
     })
 }

@@ -148,7 +148,7 @@ pub(super) fn guessed_route(view: &ServiceView) -> Option<Alarm> {
         group: group.to_string(),
         advice: format!("Switch to the group that should get the calls. If that is {group}"),
         action: Some(Action::Switch(group_ref(&view.service, group))),
-        ..alarm(AlarmKind::RouteGuessed, message)
+        ..alarm(AlarmKind::RouteUnconfirmed, message)
     })
 }
 
