@@ -40,7 +40,8 @@ pub(crate) struct InstanceWriter<'a> {
 pub(crate) enum RegistersAgain {
     /// When its lease is lost, with the same attributes.
     AfterLostLease,
-    /// With each new status, as Eureka's clients do. The address and the group stay.
+    /// With each new status, as Eureka's clients do. The address and the group stay, and the
+    /// request comes from that address.
     ForEachStatus,
     /// The registry may have lost its data, so it cannot know which instances are new.
     AfterLostData,
@@ -194,12 +195,13 @@ impl InstanceWriter<'_> {
             let new = Registered::asked(&asked.first, id, address);
             match (again, old) {
                 (RegistersAgain::AfterLostData, _) => true,
+                (RegistersAgain::ForEachStatus, _) if !own_hosts.contains(address) => false,
                 (_, None) => self.instances.keepalives.has_expired(&new),
                 (RegistersAgain::AfterLostLease, Some(old)) => {
                     old.suspect_since().is_some() && Registered::of(name, old) == new
                 }
                 (RegistersAgain::ForEachStatus, Some(old)) => {
-                    old.address() == address && old.group() == group && own_hosts.contains(address)
+                    old.address() == address && old.group() == group
                 }
             }
         };

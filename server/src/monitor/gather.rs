@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use tokio::sync::MutexGuard;
 use tonic::Status;
 use trimtab_load::service_load::ClusterLoad;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
@@ -46,7 +47,7 @@ impl Monitor {
         request: DescribeRequest,
     ) -> Result<DescribeResponse, Status> {
         let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
-        let facts = self.gather(Scope::One(name.clone())).await?;
+        let (facts, _describing) = self.gather(Scope::One(name.clone())).await?;
         let [
             service @ ServiceFacts {
                 state: ServiceState::Routed(view),
@@ -57,7 +58,6 @@ impl Monitor {
         else {
             return Err(self.cluster.unknown_service(&name));
         };
-        let _describing = self.describing.lock().await;
         let mut described = describe(service, &facts);
         lists::add(&mut described, view, details, &facts, |caller| {
             self.callers.part_of(caller)
@@ -103,7 +103,7 @@ impl Monitor {
             0 => SERVICES_PER_PAGE_MAX,
             limit => limit.min(SERVICES_PER_PAGE_MAX),
         } as usize;
-        let facts = self.gather(Scope::Page { after, limit }).await?;
+        let (facts, _) = self.gather(Scope::Page { after, limit }).await?;
 
         let mut alarms = alarms::replica::for_services(self, facts.possibly_stale);
         if !facts.possibly_stale {
@@ -133,7 +133,8 @@ impl Monitor {
         })
     }
 
-    async fn gather(&self, scope: Scope) -> Result<Facts, Status> {
+    /// For a single service, this also takes the lock `describing` when the replicas have answered.
+    async fn gather(&self, scope: Scope) -> Result<(Facts, Option<MutexGuard<'_, ()>>), Status> {
         self.cluster.require_caught_up()?;
         let (possibly_stale, now_ms) = (self.cluster.possibly_stale(), wall_clock::now_ms());
         let selection = scope.clone();
@@ -173,6 +174,10 @@ impl Monitor {
             other_replicas::collect(self, &names, with_certificates),
         );
 
+        let describing = match scope {
+            Scope::One(_) => Some(self.describing.lock().await),
+            Scope::Page { .. } => None,
+        };
         // A page lists no callers, so only the revision of a single service matters here.
         let acks = callers.acks(&names, first_revision.unwrap_or(0));
         let mut expiries: HashMap<&str, Vec<MassExpiry>> = HashMap::new();
@@ -194,7 +199,7 @@ impl Monitor {
                     details,
                 }
             });
-        Ok(Facts {
+        let facts = Facts {
             services: services.collect(),
             registry,
             now_ms,
@@ -204,7 +209,8 @@ impl Monitor {
             load: load.recent(),
             of_replicas,
             live_rollout,
-        })
+        };
+        Ok((facts, describing))
     }
 
     /// The recent calls to some services, from the replicas that answer `within` this time.

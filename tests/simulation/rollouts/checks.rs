@@ -131,8 +131,8 @@ impl RolloutLedger {
             self.counts.late_moves += u64::from(seen.is_none());
             if let Some(old) = before.rollouts().get(asked.id).filter(|_| is_accepted) {
                 let seen = seen.ok_or("a move was applied in a later term")?;
-                // A control can become ready while a hold is on its way. The next move then rolls
-                // back, which `unanswered` checks.
+                // A control can become ready while a hold is on its way. A hold that lasts is
+                // proposed again with each checkpoint, and so is checked again.
                 check_promises(seen, old, asked)?;
                 self.check_move(old, asked, time)?;
             }

@@ -90,6 +90,7 @@ struct State {
     #[prost(message, repeated, tag = "2")]
     traits: Vec<StoredTrait>,
     /// Without these, a new leader would roll back to a broken control before it has samples.
+    /// All are stored, because their sum decides. A healthy control has none.
     #[prost(message, repeated, tag = "3")]
     lost_by_control: Vec<LostTrait>,
 }

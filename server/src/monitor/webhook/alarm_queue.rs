@@ -13,9 +13,13 @@ const CAUSE_KNOWN_MS: u64 = 3_000;
 /// The most events of one alarm that wait. An alarm can begin and end all the time.
 const QUEUED_MAX: usize = 8;
 
-/// The changes that are not sent yet, by the subject of their event.
+/// The keys are the subjects of the events.
 #[derive(Default)]
-pub(super) struct AlarmQueue(BTreeMap<String, VecDeque<AlarmChange>>);
+pub(super) struct AlarmQueue {
+    waiting: BTreeMap<String, VecDeque<AlarmChange>>,
+    /// The end of an alarm repeats what its begin has said, so that a receiver can match the two.
+    sent: BTreeMap<String, Alarm>,
+}
 
 impl AlarmQueue {
     /// Adds a change, if its alarm needs a person.
@@ -29,7 +33,7 @@ impl AlarmQueue {
         };
         if needs_person {
             let queue = self
-                .0
+                .waiting
                 .entry(event::subject_of_alarm(&changed.alarm))
                 .or_default();
             queue.push_back(changed);
@@ -46,7 +50,7 @@ impl AlarmQueue {
         busy: &BTreeSet<String>,
     ) -> Vec<Event> {
         let mut events = Vec::new();
-        for (subject, queue) in &mut self.0 {
+        for (subject, queue) in &mut self.waiting {
             if !busy.contains(subject)
                 && queue
                     .front()
@@ -57,18 +61,21 @@ impl AlarmQueue {
                     at_ms,
                 }) = queue.pop_front()
             {
-                if change != Change::Ended {
+                if change == Change::Ended {
+                    alarm = self.sent.remove(subject).unwrap_or(alarm);
+                } else {
                     let key = AlarmKey::of(&alarm);
                     let mut of_service = current
                         .clone()
                         .filter(|other| other.service == alarm.service);
                     let newest = of_service.find(|other| AlarmKey::of(other) == key).cloned();
                     alarm = with_advice(newest.unwrap_or(alarm), current.clone());
+                    self.sent.insert(subject.clone(), alarm.clone());
                 }
                 events.push(event::of_alarm(change, &alarm, at_ms));
             }
         }
-        self.0.retain(|_, queue| !queue.is_empty());
+        self.waiting.retain(|_, queue| !queue.is_empty());
         events
     }
 }
@@ -76,7 +83,7 @@ impl AlarmQueue {
 /// An alarm about failed calls is sent only once, so it must wait for the reports that show its
 /// cause. Those come from other callers, each of which reports once a second.
 fn is_due(changed: &AlarmChange, status_ms: u64) -> bool {
-    let waits = changed.change == Change::Began && changed.alarm.kind() == AlarmKind::CallsFail;
+    let waits = changed.change != Change::Ended && changed.alarm.kind() == AlarmKind::CallsFail;
     // The wall clock can go back.
     !waits || status_ms.abs_diff(changed.at_ms) >= CAUSE_KNOWN_MS
 }
@@ -128,16 +135,23 @@ mod tests {
     }
 
     #[test]
-    fn alarm_about_failed_calls_waits_for_its_cause() {
-        let mut queue = AlarmQueue::default();
-        queue.push(changed(Change::Began, 1_000));
-        assert_eq!(texts(&mut queue, 2_000, &[failing("calls fail")]), [""; 0]);
-        let later = [failing("pay is the cause")];
-        assert_eq!(
-            texts(&mut queue, 4_000, &later),
-            ["Alarm of shop: pay is the cause"]
-        );
-        assert_eq!(texts(&mut queue, 9_000, &later), [""; 0]);
+    fn alarm_about_failed_calls_waits_for_its_cause_also_after_an_election() {
+        for begin in [Change::Began, Change::Found] {
+            let mut queue = AlarmQueue::default();
+            queue.push(changed(begin, 1_000));
+            assert_eq!(texts(&mut queue, 2_000, &[failing("calls fail")]), [""; 0]);
+            let later = [failing("pay is the cause")];
+            assert_eq!(
+                texts(&mut queue, 4_000, &later),
+                ["Alarm of shop: pay is the cause"]
+            );
+            assert_eq!(texts(&mut queue, 9_000, &later), [""; 0]);
+            queue.push(changed(Change::Ended, 14_000));
+            assert_eq!(
+                texts(&mut queue, 14_000, &[]),
+                ["This alarm of shop has ended. It said: pay is the cause"]
+            );
+        }
     }
 
     #[test]
