@@ -49,6 +49,10 @@ fn release(service: &str, group: &str) -> Release {
     (service, GroupName::parse(group).expect("a name"))
 }
 
+fn calls_per_report(weight: u32) -> u64 {
+    CALLS_PER_REPORT * u64::from(weight) / u64::from(WHOLE)
+}
+
 impl World {
     /// Decides which releases are bad, and starts the reports and the operator's requests.
     pub(crate) fn begin_rollouts(&mut self) {
@@ -86,11 +90,15 @@ impl World {
         let Some(host) = &machine.host else {
             return;
         };
+        let newest = self.ledger.registry().clone();
+        self.ledger
+            .rollouts
+            .note_missed_calls(host.replica().registry(), &newest);
         let mut loads = Vec::new();
         for service in host.replica().registry().services() {
             let routes = service.route().into_iter();
             for (group, weight) in routes.flat_map(|route| route.weights.iter()) {
-                let calls = CALLS_PER_REPORT * u64::from(weight) / u64::from(WHOLE);
+                let calls = calls_per_report(weight);
                 let release = (service.name().clone(), group.clone());
                 let failing = self.ledger.rollouts.failing(&release);
                 let made = self.ledger.rollouts.calls.entry(release).or_default();

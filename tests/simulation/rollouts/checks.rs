@@ -15,7 +15,7 @@ use trimtab_registry::rollout::{Action, Canary, Cause, Move, Rollout, State};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
 
-use super::Release;
+use super::{Release, calls_per_report};
 use crate::counts::Counts;
 use crate::world::DRIFT_MAX;
 
@@ -43,6 +43,8 @@ pub(crate) struct RolloutLedger {
 pub(super) struct Made {
     pub(super) all: u64,
     pub(super) healthy: u64,
+    /// The further calls that it would have had if all callers had known the newest weights.
+    missed: u64,
 }
 
 /// The step that a rollout is at.
@@ -88,6 +90,28 @@ impl RolloutLedger {
 
     fn canary_failing(&self, canary: &Canary) -> u64 {
         self.failing(&release(canary, &canary.group))
+    }
+
+    /// Records the calls that each canary misses in a report that follows the weights of `known`.
+    pub(super) fn note_missed_calls(&mut self, known: &Registry, newest: &Registry) {
+        let rollouts = newest.rollouts().open();
+        for canary in rollouts.flat_map(|rollout| &rollout.canaries) {
+            let missed = newest
+                .canary_weight(canary)
+                .saturating_sub(known.canary_weight(canary));
+            let made = self.calls.entry(release(canary, &canary.group));
+            made.or_default().missed += calls_per_report(missed);
+        }
+    }
+
+    /// Whether the callers of replicas that lag have kept a tenth of its calls from the canary in
+    /// this step. The judge cannot tell that from calls that hang, so it may suspect the canary.
+    fn misses_calls(&self, canary: &Canary, step: &CurrentStep) -> bool {
+        let release = release(canary, &canary.group);
+        let [now, before] = [&self.calls, &step.calls_before]
+            .map(|calls| calls.get(&release).copied().unwrap_or_default());
+        let (served, missed) = (now.all - before.all, now.missed - before.missed);
+        10 * missed > served + missed
     }
 
     /// Records the term in which a leader decided on a move.
@@ -161,6 +185,7 @@ impl RolloutLedger {
                     self.canary_failing(canary) > 0
                         || !self.has_healthy_controls(canary)
                         || restarts(canary) >= 3
+                        || self.misses_calls(canary, step)
                 });
                 ensure(
                     fails || self.outage_until > 0,
