@@ -109,7 +109,7 @@ impl Authority {
             self.issuer.key().serialize_pem(),
         )?;
         write_new(&directory.join(CA_FILE), &self.certificate)?;
-        Ok(())
+        sync_directory(directory)
     }
 
     /// Issues a certificate that proves `role`. `hosts`: DNS names and IP addresses, for clients
@@ -201,7 +201,8 @@ pub fn replace_file(directory: &Path, name: &str, contents: &[u8]) -> io::Result
         use std::os::unix::fs::{MetadataExt as _, fchown};
         let _ = fchown(_file, Some(old.uid()), Some(old.gid()));
     }
-    fs::rename(new, path)
+    fs::rename(new, path)?;
+    sync_directory(directory)
 }
 
 /// The name has a part of the public key, so that CAs of different clusters have different names.
@@ -269,5 +270,15 @@ fn write_new(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<fs::File> {
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let mut file = options.open(path)?;
     file.write_all(contents.as_ref())?;
+    file.sync_all()?;
     Ok(file)
+}
+
+/// Makes the names in a directory durable, so that a power failure cannot undo a renewal.
+fn sync_directory(directory: &Path) -> io::Result<()> {
+    // Windows cannot open a directory as a file.
+    if cfg!(unix) {
+        fs::File::open(directory)?.sync_all()?;
+    }
+    Ok(())
 }

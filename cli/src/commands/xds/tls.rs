@@ -160,6 +160,8 @@ impl Files {
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("json.new");
     let _ = fs::remove_file(&new);
-    fs::File::create_new(&new)?.write_all(text.as_bytes())?;
+    let mut file = fs::File::create_new(&new)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
     fs::rename(new, path)
 }
