@@ -172,9 +172,13 @@ impl Issued {
     /// Like [`Issued::write`], for a directory that has a valid certificate of the same role. It
     /// can belong to another user, if that user has the key of this certificate.
     pub fn renew(&self, directory: &Path) -> io::Result<()> {
-        replace_file(directory, CA_FILE, self.trusted_in(directory).as_bytes())?;
-        replace_file(directory, KEY_FILE, self.key.as_bytes())?;
-        replace_file(directory, CERTIFICATE_FILE, self.certificate.as_bytes())
+        let trusted = self.trusted_in(directory);
+        let files = [
+            (CA_FILE, trusted.as_bytes()),
+            (KEY_FILE, self.key.as_bytes()),
+            (CERTIFICATE_FILE, self.certificate.as_bytes()),
+        ];
+        replace_files(directory, &files)
     }
 
     /// The CAs of a directory in PEM, if they include that of this certificate. Otherwise only that
@@ -185,23 +189,29 @@ impl Issued {
     }
 }
 
-/// Replaces a file at once, and keeps its owner. Only the owner can read it.
+/// Replaces files, each given by its name and contents. A file keeps its owner, and only the owner
+/// can read it. All files are written before the first one is renamed, so that a full disk cannot
+/// leave a new key beside an old certificate.
 ///
 /// # Errors
-/// The file cannot be written.
-pub fn replace_file(directory: &Path, name: &str, contents: &[u8]) -> io::Result<()> {
-    let new = directory.join(format!(".{name}.new"));
-    let _ = fs::remove_file(&new);
-    let _file = write_new(&new, contents)?;
-    let path = directory.join(name);
-    // Root may renew the files of a service. Its user can replace a path by a link, but not
-    // an open file. If this fails, the files stay those of this user.
-    #[cfg(unix)]
-    if let Ok(old) = fs::symlink_metadata(&path) {
-        use std::os::unix::fs::{MetadataExt as _, fchown};
-        let _ = fchown(_file, Some(old.uid()), Some(old.gid()));
+/// A file cannot be written or renamed.
+pub fn replace_files(directory: &Path, files: &[(&str, &[u8])]) -> io::Result<()> {
+    let temporary = |name: &str| directory.join(format!(".{name}.new"));
+    for (name, contents) in files {
+        let new = temporary(name);
+        let _ = fs::remove_file(&new);
+        let _file = write_new(&new, contents)?;
+        // Root may renew the files of a service. Its user can replace a path by a link, but not
+        // an open file. If this fails, the files stay those of this user.
+        #[cfg(unix)]
+        if let Ok(old) = fs::symlink_metadata(directory.join(name)) {
+            use std::os::unix::fs::{MetadataExt as _, fchown};
+            let _ = fchown(_file, Some(old.uid()), Some(old.gid()));
+        }
     }
-    fs::rename(new, path)?;
+    for (name, _) in files {
+        fs::rename(temporary(name), directory.join(name))?;
+    }
     sync_directory(directory)
 }
 

@@ -354,3 +354,21 @@ async fn certificate_with_many_intermediate_cas_is_refused() {
     let refused = load(5).expect_err("too many").to_string();
     assert!(refused.contains("5 intermediate CAs"), "{refused}");
 }
+
+#[test]
+fn failed_renewal_keeps_the_old_key_and_certificate() {
+    let certificates = Certificates::new();
+    let directory = certificates.issue("service/cart", None);
+    let read =
+        || ["tls.key", "tls.crt"].map(|name| std::fs::read(directory.join(name)).expect("a file"));
+    let before = read();
+    // This directory makes the write of the last file fail, as a full disk would.
+    std::fs::create_dir(directory.join(".tls.crt.new")).expect("created");
+
+    let role = Role::parse("service/cart").expect("a role");
+    let issued = certificates
+        .authority
+        .issue(&role, &[], SystemTime::now(), HOUR);
+    assert!(issued.expect("issued").renew(&directory).is_err());
+    assert_eq!(read(), before);
+}

@@ -7,7 +7,7 @@ use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyC
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use tower::BoxError;
-use trimtab_tls::issue::{Issued, replace_file};
+use trimtab_tls::issue::{Issued, replace_files};
 
 pub(super) const KEY_STORE: &str = "keystore.p12";
 const TRUST_STORE: &str = "truststore.p12";
@@ -17,8 +17,7 @@ const PASSWORD: &str = "changeit";
 
 pub(super) fn write(issued: &Issued, directory: &Path) -> io::Result<()> {
     let [keys, trusted] = encode(issued, directory).map_err(io::Error::other)?;
-    replace_file(directory, TRUST_STORE, &trusted)?;
-    replace_file(directory, KEY_STORE, &keys)
+    replace_files(directory, &[(TRUST_STORE, &trusted), (KEY_STORE, &keys)])
 }
 
 fn encode(issued: &Issued, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
