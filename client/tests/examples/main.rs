@@ -190,6 +190,5 @@ async fn users_move_to_the_canary_and_never_back() {
         }
     }
     users.says(&["users on v1: 0, on v2: 20"]);
-    drop((old, new));
     users.fails_never();
 }
