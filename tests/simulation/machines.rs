@@ -285,6 +285,10 @@ impl World {
         let delay = self.slow_sync(at);
         self.dispatch(Node::Replica(replica), done.out, delay);
         for (stream, said) in done.flows {
+            let host = self.machines[at].host.as_ref();
+            if !host.is_some_and(|host| host.has_stream(stream)) {
+                self.streams[stream as usize].ended.get_or_insert(self.now);
+            }
             let flow = said.map_or(Flow::Ended, Flow::Answer);
             self.flow(stream, false, flow, delay);
         }

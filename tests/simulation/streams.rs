@@ -23,7 +23,7 @@ pub(crate) struct Stream {
     pub(crate) opened: u64,
     /// When the replica received the subscription to each service.
     pub(crate) served_since: [Option<u64>; SERVICES.len()],
-    /// When the replica noticed the end of the stream.
+    /// When the replica ended the stream, or noticed its end.
     pub(crate) ended: Option<u64>,
     /// When the last packet arrives at the caller, and at the replica.
     last: [u64; 2],

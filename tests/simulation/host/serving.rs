@@ -345,11 +345,12 @@ impl Host {
 
     /// The replica ends a stream.
     fn end_stream(&mut self, stream: u64) {
-        self.streams.remove(&stream);
+        self.drop_stream(stream);
         self.done.flows.push((stream, None));
     }
 
-    /// A caller's stream is gone.
+    /// Removes a stream as `watch_body::Session` does. Its caller counts for a while longer,
+    /// whichever side ended the stream.
     pub(crate) fn drop_stream(&mut self, stream: u64) {
         if let Some(mut watching) = self.streams.remove(&stream) {
             watching.stream_broke(self.uptime());
@@ -372,7 +373,7 @@ impl Host {
                 stream,
                 Some(watch_response::Kind::GoingAway(GoingAway::default())),
             );
-            self.streams.remove(&stream);
+            self.drop_stream(stream);
         }
     }
 
