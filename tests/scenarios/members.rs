@@ -452,6 +452,32 @@ async fn replica_accepts_the_only_other_member_although_it_does_not_know_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn learner_returns_after_the_only_voter_was_replaced() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.reserve(2);
+    // These settings do not name replica 3.
+    let config = cluster.joining(2);
+    cluster.join(2).await;
+    cluster.stop(2).await;
+    cluster.reserve(3);
+    cluster.join(3).await;
+    promote(&cluster.operator_of(3), 3, None).await;
+    let removed = cluster.operator_of(3).remove_replica(1, false).await;
+    removed.expect("removed");
+    cluster.ended(1).await;
+    cluster.register(3, "catalog", "v1", "a").await;
+
+    let node = Node::start(config).await.expect("replica starts");
+    eventually(
+        "the learner to follow the new leader",
+        async || served(&cluster, 2).await,
+        |served| served.contains("a"),
+    )
+    .await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn moved_replica_announces_its_address() {
     let mut cluster = Cluster::start(3).await;
     cluster.stop(2).await;

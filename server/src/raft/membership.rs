@@ -86,9 +86,16 @@ pub enum Sender {
     Unknown,
 }
 
-/// Whether the other voters have a quorum without one of them, so that they can replace all others.
-pub fn could_change_without_one(roles: &ConfState) -> bool {
-    roles.voters.len() > 2
+/// Whether the members could have changed while replica `id` was away. `roles` are the last ones
+/// that it has applied. They could if the other voters have a quorum without it, which is always so
+/// for a learner.
+///
+/// One other learner counts as a voter, because the replica may have stored its promotion without
+/// learning that it was committed.
+pub fn could_change_without(id: u64, roles: &ConfState) -> bool {
+    let may_be_promoted = roles.learners.iter().find(|learner| **learner != id);
+    let voters = || roles.voters.iter().chain(may_be_promoted);
+    voters().filter(|voter| **voter != id).count() > voters().count() / 2
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -338,6 +345,18 @@ mod tests {
 
     fn conf(voters: &[u64], learners: &[u64]) -> ConfState {
         ConfState::from((voters.to_vec(), learners.to_vec()))
+    }
+
+    #[test]
+    fn members_could_change_without_a_replica_that_no_quorum_needs() {
+        let without_1 = |voters, learners| could_change_without(1, &conf(voters, learners));
+        assert!(without_1(&[1, 2, 3], &[]));
+        assert!(without_1(&[2], &[1]));
+        assert!(without_1(&[2, 3], &[1]));
+        assert!(without_1(&[1, 2], &[3]));
+        assert!(!without_1(&[1, 2], &[]));
+        assert!(!without_1(&[1], &[2, 3]));
+        assert!(!without_1(&[], &[]));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use trimtab_server::raft::error::FatalError;
-use trimtab_server::raft::membership::{Membership, Sender, could_change_without_one};
+use trimtab_server::raft::membership::{Membership, Sender, could_change_without};
 use trimtab_server::raft::message;
 use trimtab_server::raft::node::is_for_all;
 use trimtab_server::raft::removal::RemovalNotice;
@@ -137,7 +137,7 @@ impl Host {
             Some(waiting) if waiting.disk == disk => waiting.since,
             _ => self.now,
         };
-        let may_be_replaced = could_change_without_one(self.replica().roles());
+        let may_be_replaced = could_change_without(self.id(), self.replica().roles());
         if may_be_replaced && self.now - since > ANSWER_TIMEOUT {
             self.unknown_senders.named.insert((from, disk));
             return true;

@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::super::message::MessageError;
 use super::Handle;
-use crate::raft::membership::{Sender, could_change_without_one};
+use crate::raft::membership::{Sender, could_change_without};
 
 /// The id and the disk id of a sender that is not known as a member, and was accepted.
 pub type NamedSender = Option<(u64, u64)>;
@@ -40,7 +40,10 @@ impl Handle {
                 Sender::Removed => return Err(MessageError::NotAMember { from: id }),
                 Sender::Unknown => membership.is_former_member(id),
             };
-            (was_member, could_change_without_one(&status.members.roles))
+            (
+                was_member,
+                could_change_without(self.id(), &status.members.roles),
+            )
         };
         let is_configured = || !was_member && self.inner.peers.is_configured(id);
         if *named != Some(sender)
