@@ -55,7 +55,8 @@ def update_without_sync(run):
         require(ready == old, f"the update did not wait: {ready} are Ready")
         began = time.monotonic()
     stage.await_update()
-    require(not old & stage.pod_names(selection), "an old Pod stayed")
+    # The instance of a Pod that has ended can be gone before the kubelet deletes the Pod.
+    until("the old Pods are deleted", lambda: not old & stage.pod_names(selection), 30)
     return (
         "the update waited 20 s with all old Pods, "
         f"and was complete {time.monotonic() - began:.0f} s after the start of the syncs"
