@@ -35,6 +35,8 @@ pub enum Reason {
     /// Too few instances are ready, a group is in use, or a replica is behind. The same request can
     /// succeed later.
     NotReady,
+    /// The group is being torn down, so it takes no instance and no weight.
+    GroupRetiring,
     /// The replica reaches no leader.
     NoQuorum,
     /// The replica accepts only connections with TLS. The client finds that itself.
@@ -42,10 +44,11 @@ pub enum Reason {
 }
 
 impl Reason {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::InvalidField,
         Self::Refused,
         Self::NotReady,
+        Self::GroupRetiring,
         Self::NoQuorum,
         Self::TlsRequired,
     ];
@@ -56,6 +59,7 @@ impl Reason {
             Self::InvalidField => "INVALID_FIELD",
             Self::Refused => "REFUSED",
             Self::NotReady => "NOT_READY",
+            Self::GroupRetiring => "GROUP_RETIRING",
             Self::NoQuorum => "NO_QUORUM",
             Self::TlsRequired => "TLS_REQUIRED",
         }

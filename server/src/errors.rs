@@ -36,6 +36,9 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
         RefusalKind::NotFound => Status::not_found(message),
         RefusalKind::Full => Status::resource_exhausted(message),
         RefusalKind::Outdated => Status::aborted(message),
+        RefusalKind::Refused if matches!(rejection, Rejection::GroupRetiring { .. }) => {
+            refusal(Reason::GroupRetiring, message, &overrides)
+        }
         RefusalKind::Refused => refusal(Reason::Refused, message, &overrides),
         RefusalKind::NotReady => refusal(Reason::NotReady, message, &overrides),
     }
