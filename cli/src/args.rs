@@ -133,7 +133,7 @@ impl GlobalArgs {
         if let Some(directory) = self.tls_dir() {
             client = client.tls_dir(directory);
         }
-        Ok(client.build(&self.endpoints)?)
+        Ok(client.endpoints(&self.endpoints).build()?)
     }
 }
 

@@ -226,11 +226,13 @@ impl From<Error> for CliError {
             Error::NotReady(_) => (ExitCode::NotReady, None),
             Error::Conflict(_) => (ExitCode::Conflict, None),
             Error::PermissionDenied(_) => (ExitCode::PermissionDenied, None),
-            // The error names the flags.
             Error::Unauthenticated { errors, .. }
                 if (errors.0.iter()).any(|failure| failure.reason == Some(Reason::TlsRequired)) =>
             {
-                (ExitCode::Unauthenticated, None)
+                (
+                    ExitCode::Unauthenticated,
+                    Some("or name the directory of your certificate with --tls"),
+                )
             }
             Error::Unauthenticated { .. } => (
                 ExitCode::Unauthenticated,

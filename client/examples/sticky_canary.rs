@@ -1,6 +1,6 @@
 //! Calls the demo service for some users. Each user's calls go to one release during a rollout.
 //!
-//! `cargo run -p trimtab-client --example sticky_canary [ENDPOINTS]`
+//! `cargo run --example sticky_canary`
 //!
 //! Shift the route while it runs, for example with `trimtab shift catalog v1=90
 //! v2=10` and then `v1=50 v2=50`: users go over to v2 and none comes back.
@@ -20,12 +20,9 @@ const USERS: usize = 20;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let endpoints = std::env::args()
-        .nth(1)
-        .unwrap_or_else(|| "127.0.0.1:7070".to_owned());
-    let client = Client::new(&endpoints)?;
-    let catalog = client.service("catalog").idempotent(true);
-    let mut catalog = CatalogClient::new(catalog.allow_missing().await?);
+    let client = Client::from_env()?;
+    let mut catalog = CatalogClient::new(client.service("catalog").connect_lazy()?);
+
     let mut groups = vec![String::new(); USERS];
     let mut ticks = tokio::time::interval(Duration::from_millis(200));
     loop {

@@ -1,15 +1,16 @@
 //! The `tower::Service` that sends each call to an endpoint of a service.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use http::{Request, Response};
-use tokio::time::timeout;
+use http_body_util::BodyExt;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
@@ -19,13 +20,16 @@ use trimtab_client_core::watch::subscriptions::ViewState;
 use crate::call::{CallOptions, RetryPolicy, call};
 use crate::client_inner::ClientInner;
 use crate::endpoint::subchannel::Protocol;
-use crate::endpoint::tls::Proof;
 use crate::endpoint_picker::EndpointPicker;
 use crate::error::Error;
 use crate::service::ServiceChannel;
+use crate::tls::Proof;
 
 /// A warning is logged when the registry has not answered for this time.
 const SLOW_START: Duration = Duration::from_secs(5);
+
+/// How long `connect` waits for the registry. gRPC gives a connection the same time.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Calls one service. Cheap to clone. Give it to a client that tonic generated, in place of a
 /// `Channel`.
@@ -54,18 +58,16 @@ pub enum ViewSource {
     Disk,
 }
 
-/// Settings of a [`Balancer`]. Created by [`Client::service`](crate::Client::service). Await it to
-/// get the balancer.
+/// Settings of a [`Balancer`]. Created by [`Client::service`](crate::Client::service).
 #[derive(Clone)]
-#[must_use = "await it to get the balancer"]
+#[must_use = "call connect_lazy() or connect() to get the balancer"]
 pub struct BalancerBuilder {
     client: Arc<ClientInner>,
-    service: String,
-    protocol: Protocol,
+    pub(crate) service: String,
+    pub(crate) keepalive: Option<Duration>,
     proof: Option<Proof>,
-    options: CallOptions,
-    startup_timeout: Option<Duration>,
-    allow_missing: bool,
+    pub(crate) options: CallOptions,
+    has_retry_policy: bool,
 }
 
 // === impl Balancer ===
@@ -107,11 +109,11 @@ impl Service<Request<Body>> for Balancer {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        Box::pin(call(
-            Arc::clone(&self.channel),
-            self.options.clone(),
-            request,
-        ))
+        let response = call(Arc::clone(&self.channel), self.options.clone(), request);
+        Box::pin(
+            response
+                .map(|response| Ok(response?.map(|body| Body::new(body.map_err(Status::from))))),
+        )
     }
 }
 
@@ -131,11 +133,10 @@ impl BalancerBuilder {
         Self {
             client,
             service,
-            protocol: Protocol::Http2 { keepalive: None },
+            keepalive: None,
             proof: None,
             options: CallOptions::default(),
-            startup_timeout: None,
-            allow_missing: false,
+            has_retry_policy: false,
         }
     }
 
@@ -161,6 +162,7 @@ impl BalancerBuilder {
     /// Sets how idempotent calls are retried. It does not mark calls as idempotent.
     pub fn retry(mut self, policy: RetryPolicy) -> Self {
         self.options.retry = Arc::new(policy);
+        self.has_retry_policy = true;
         self
     }
 
@@ -188,9 +190,7 @@ impl BalancerBuilder {
     /// and stuck processes are noticed without pings. Use pings where a proxy closes idle
     /// connections.
     pub fn keepalive_time(mut self, interval: Duration) -> Self {
-        self.protocol = Protocol::Http2 {
-            keepalive: Some(interval),
-        };
+        self.keepalive = Some(interval);
         self
     }
 
@@ -198,8 +198,8 @@ impl BalancerBuilder {
     /// one or more CAs in PEM format. It may change. The certificates must be valid for
     /// `server_name`. This process sends no certificate.
     ///
-    /// Not needed for instances that registered with [`tls`](crate::RegistrationBuilder::tls). They
-    /// prove the identity that registered them.
+    /// Not needed for instances with a certificate of Trimtab. They prove the identity that
+    /// registered them.
     pub fn tls_ca(mut self, file: impl Into<PathBuf>, server_name: impl Into<String>) -> Self {
         self.proof = Some(Proof::OwnCa {
             file: file.into(),
@@ -216,98 +216,111 @@ impl BalancerBuilder {
         self
     }
 
-    /// Fails with [`Error::Deadline`] if neither the registry nor the cache has the service within
-    /// this time. Default: no limit. A process that starts while the registry is unavailable then
-    /// waits for the registry.
-    pub fn startup_timeout(mut self, limit: Duration) -> Self {
-        self.startup_timeout = Some(limit);
-        self
-    }
-
-    /// Accepts a service that has no registered instance yet. By default, this is
-    /// [`Error::NotFound`].
-    pub fn allow_missing(mut self) -> Self {
-        self.allow_missing = true;
-        self
-    }
-
-    /// Waits until the routes of the service are known, then returns the balancer. Awaiting the
-    /// builder does the same.
+    /// Returns the balancer at once, also if the service or the registry does not run yet. So
+    /// services can start in any order.
+    ///
+    /// Calls wait up to 5 seconds for the first answer of the registry, and fail with `UNAVAILABLE`
+    /// while the service has no instance. With [`wait_for_ready`](Self::wait_for_ready), they wait
+    /// for both until their deadline.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: the service is not registered. [`Error::Deadline`]: see
-    /// [`startup_timeout`](Self::startup_timeout). [`Error::Invalid`]: the name is not valid, or
-    /// this client watches 1,024 services already. [`Error::Unauthenticated`]: only one side uses
-    /// TLS, or a certificate is refused.
-    pub async fn build(self) -> Result<Balancer, Error> {
-        let channel = self.ready_channel().await?;
+    /// [`Error::Invalid`]: the name or a setting for TLS is not valid, or this client watches 1,024
+    /// services already.
+    pub fn connect_lazy(self) -> Result<Balancer, Error> {
+        Ok(Balancer {
+            channel: self.http2_channel()?,
+            options: self.options,
+        })
+    }
+
+    /// Returns the balancer when the route of the service is known. Use it in a program that
+    /// should fail at its start if the service does not exist.
+    ///
+    /// # Errors
+    /// Those of [`connect_lazy`](Self::connect_lazy). [`Error::NotFound`]: the service is not
+    /// registered. [`Error::Deadline`]: neither the registry nor the cache has answered within 20
+    /// seconds. [`Error::Unauthenticated`]: only one side uses TLS, or a certificate is refused.
+    pub async fn connect(self) -> Result<Balancer, Error> {
+        let channel = self.http2_channel()?;
+        self.wait_for_route(&channel).await?;
         Ok(Balancer {
             channel,
             options: self.options,
         })
     }
 
-    /// Returns the balancer at once. Calls wait up to 5 seconds for the first routes. With
-    /// [`wait_for_ready`](Self::wait_for_ready), they wait until their deadline.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`]: the name is not valid, or this client watches 1,024 services already.
-    pub fn build_lazy(self) -> Result<Balancer, Error> {
-        Ok(Balancer {
-            channel: self.channel()?,
-            options: self.options,
-        })
-    }
-
-    /// For protocols other than HTTP/2. Returns a picker that selects an endpoint for each call.
-    /// Your program makes the calls.
+    /// As [`connect_lazy`](Self::connect_lazy), for protocols other than gRPC and HTTP. The picker
+    /// selects an endpoint for each call, and your program makes the call.
     ///
     /// An endpoint counts as connected when a TCP connection to it could be opened.
     ///
     /// # Errors
-    /// As [`build`](Self::build).
-    pub async fn build_picker(mut self) -> Result<EndpointPicker, Error> {
-        self.protocol = Protocol::Tcp;
-        let channel = self.ready_channel().await?;
+    /// Those of [`connect_lazy`](Self::connect_lazy). [`Error::Invalid`] also if there is another
+    /// setting than `timeout` and `wait_for_ready`, because a picker cannot apply it.
+    pub fn connect_picker_lazy(self) -> Result<EndpointPicker, Error> {
+        Ok(EndpointPicker::new(self.picker_channel()?, &self.options))
+    }
+
+    /// As [`connect_picker_lazy`](Self::connect_picker_lazy), but waits for the route.
+    ///
+    /// # Errors
+    /// Also those of [`connect`](Self::connect).
+    pub async fn connect_picker(self) -> Result<EndpointPicker, Error> {
+        let channel = self.picker_channel()?;
+        self.wait_for_route(&channel).await?;
         Ok(EndpointPicker::new(channel, &self.options))
     }
 
-    fn channel(&self) -> Result<Arc<ServiceChannel>, Error> {
-        let proof = self.proof.as_ref();
-        self.client.channel(&self.service, self.protocol, proof)
-    }
-
-    /// Returns the channel of the service when it has its first view.
-    async fn ready_channel(&self) -> Result<Arc<ServiceChannel>, Error> {
-        let channel = self.channel()?;
-        let first_view = async {
-            tokio::select! {
-                state = self.first_view(&channel) => state,
-                error = channel.subscription().until_untrusted() => {
-                    self.cached_view(&channel).await.ok_or(error)
-                }
-            }
-        };
-        let state = match self.startup_timeout {
-            None => first_view.await?,
-            Some(limit) => match timeout(limit, first_view).await {
-                Ok(state) => state?,
-                Err(_) => {
-                    let cached = self.cached_view(&channel).await;
-                    cached.ok_or_else(|| self.no_view_within(limit))?
-                }
-            },
-        };
-        if let ViewState::Absent { revision, .. } = state
-            && !self.allow_missing
-        {
-            return Err(Error::NotFound(format!(
-                "service {:?} is not registered, as of revision {revision}",
+    fn picker_channel(&self) -> Result<Arc<ServiceChannel>, Error> {
+        let unsupported = [
+            ("idempotent", self.options.idempotent),
+            ("retry", self.has_retry_policy),
+            ("hedge_after", self.options.hedge_after.is_some()),
+            ("keepalive_time", self.keepalive.is_some()),
+            ("identity or tls_ca", self.proof.is_some()),
+        ];
+        if let Some((setting, _)) = unsupported.iter().find(|(_, is_set)| *is_set) {
+            return Err(Error::invalid(format!(
+                "the picker of {} cannot apply {setting}, because your program makes the calls; \
+                 remove that setting",
                 self.service
             )));
         }
+
+        self.channel(Protocol::Tcp)
+    }
+
+    pub(crate) fn http2_channel(&self) -> Result<Arc<ServiceChannel>, Error> {
+        self.channel(Protocol::Http2 {
+            keepalive: self.keepalive,
+        })
+    }
+
+    pub(crate) fn channel(&self, protocol: Protocol) -> Result<Arc<ServiceChannel>, Error> {
+        self.client
+            .channel(&self.service, protocol, self.proof.as_ref())
+    }
+
+    /// Waits until calls use the first view of a service that exists.
+    async fn wait_for_route(&self, channel: &ServiceChannel) -> Result<(), Error> {
+        let state = tokio::select! {
+            state = self.first_view(channel) => state?,
+            error = channel.subscription().until_untrusted() => {
+                self.cached_view(channel).await.ok_or(error)?
+            }
+            () = sleep(CONNECT_TIMEOUT) => return Err(self.no_view_within(CONNECT_TIMEOUT)),
+        };
+
+        if let ViewState::Absent { revision, .. } = state {
+            return Err(Error::NotFound(format!(
+                "service {:?} is not registered, as of revision {revision}; use connect_lazy if it \
+                 may start later",
+                self.service
+            )));
+        }
+
         channel.first_picker().await;
-        Ok(channel)
+        Ok(())
     }
 
     /// Waits until the registry or the cache has a view. There is no time limit.
@@ -347,15 +360,6 @@ impl BalancerBuilder {
     fn endpoints(&self) -> String {
         let endpoints: Vec<&str> = self.client.replicas().endpoints().collect();
         endpoints.join(", ")
-    }
-}
-
-impl IntoFuture for BalancerBuilder {
-    type Output = Result<Balancer, Error>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.build())
     }
 }
 

@@ -9,20 +9,21 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use rand::RngExt;
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::body::Body;
 use tracing::Instrument;
 use trimtab_client_core::balance::endpoint::Connection as _;
 use trimtab_client_core::balance::pick_endpoint::GroupChoice;
 use trimtab_client_core::sticky::Affinity;
 
-use crate::call::attempt::{Attempts, Event, Failure};
+use crate::call::attempt::{Attempts, Event};
 use crate::call::classify::{correct_late_status, is_grpc};
 pub use crate::call::deadline::Deadline;
 use crate::call::deadline::Limit;
 use crate::call::request_body::RequestBody;
 use crate::call::response_body::ResponseBody;
 pub use crate::call::retry::RetryPolicy;
+use crate::endpoint::failure::Failure;
+use crate::endpoint::http1::SocketClosed;
 use crate::endpoint::{Endpoint, InFlight, Outcome};
 use crate::error::Error;
 use crate::propagation::Propagated;
@@ -121,7 +122,7 @@ pub(crate) fn call(
     channel: Arc<ServiceChannel>,
     mut options: CallOptions,
     request: Request<Body>,
-) -> impl Future<Output = Result<Response<Body>, Status>> + Send {
+) -> impl Future<Output = Result<Response<ResponseBody>, Error>> + Send {
     let (mut head, body) = request.into_parts();
     Propagated::add_current_to(&mut head.headers);
     head.headers.entry(USER_AGENT).or_insert(AGENT);
@@ -150,13 +151,13 @@ pub(crate) fn call(
         last_failure: None,
         failed_at: None,
     });
-    async { call.run().await.map_err(Status::from) }.instrument(span)
+    call.run().instrument(span)
 }
 
 // === impl Call ===
 
 impl Call {
-    async fn run(mut self: Box<Self>) -> Result<Response<Body>, Error> {
+    async fn run(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
         self.options.retry.deposit();
         self.channel
             .count_if_unreachable(Some(&self.head), &self.affinity);
@@ -249,12 +250,17 @@ impl Call {
     }
 
     fn next_hedge(&self) -> Option<Instant> {
-        let hedge_after = self.options.hedge_after.filter(|_| self.may_retry())?;
+        let hedge_after = self.options.hedge_after?;
+        if !self.options.idempotent || !self.may_retry() {
+            return None;
+        }
         Instant::now().checked_add(hedge_after)
     }
 
+    /// A server can close an idle HTTP/1.1 connection just when a request is sent on it. So a safe
+    /// method such as GET is sent again if it got no response (RFC 9110, section 9.2.2).
     fn may_retry(&self) -> bool {
-        self.options.idempotent
+        (self.options.idempotent || self.head.method.is_safe())
             && self.started < self.options.retry.max_attempts
             && self.body.is_available()
     }
@@ -270,7 +276,10 @@ impl Call {
             self.body.restore(unsent);
         }
         in_flight.end(failure.outcome);
-        if matches!(failure.outcome, Outcome::Failure | Outcome::ConnectionLost) {
+        if matches!(
+            failure.outcome,
+            Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost
+        ) {
             if self.attempts.is_empty() {
                 self.failed_at = Some(Arc::clone(&endpoint));
             } else {
@@ -311,7 +320,7 @@ impl Call {
         let picked = if is_hedge {
             self.pick_hedge(choice, &waiting)
         } else {
-            self.pick(choice).await.ok()
+            self.pick_retry(choice).await
         };
         let Some(in_flight) = picked else {
             // Another endpoint may be connected by then.
@@ -325,6 +334,20 @@ impl Call {
             self.channel.metrics().retried_in_other_group(&group);
         }
         self.start(in_flight);
+    }
+
+    /// Waits for the endpoint of a retry.
+    async fn pick_retry(&mut self, choice: Option<GroupChoice>) -> Option<InFlight> {
+        match self.pick(choice).await {
+            Ok(in_flight) => Some(in_flight),
+            Err(error) => {
+                // The caller must learn that no instance has received the call.
+                if self.started == 0 {
+                    self.last_failure = Some(LastFailure::Error(error));
+                }
+                None
+            }
+        }
     }
 
     /// Picks an endpoint that is available now, except the endpoints that the call waits for.
@@ -372,7 +395,7 @@ impl Call {
         Error::Deadline { waiting_for, after }
     }
 
-    fn fail(mut self: Box<Self>) -> Result<Response<Body>, Error> {
+    fn fail(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
         if self.started == 0 {
             let rule_group = self.channel.rule_group(Some(&self.head));
             self.channel
@@ -399,7 +422,7 @@ impl Call {
         mut self: Box<Self>,
         mut in_flight: InFlight,
         response: Response<Incoming>,
-    ) -> Response<Body> {
+    ) -> Response<ResponseBody> {
         self.attempts.supersede(&in_flight);
         let (mut head, incoming) = response.into_parts();
         head.extensions.insert(PickInfo {
@@ -421,11 +444,14 @@ impl Call {
         if is_whole {
             in_flight.call.end_body();
         }
+
         let channel = Arc::clone(&self.channel);
-        let mut body = ResponseBody::new(incoming, channel, in_flight, is_grpc, self.limit);
-        if let Some(outcome) = outcome {
+        let mut body = ResponseBody::new(incoming, &head, channel, in_flight, self.limit);
+        if let Some(SocketClosed(closed)) = head.extensions.remove() {
+            body.end_call_after(closed.cancelled_owned());
+        } else if let Some(outcome) = outcome {
             body.set_outcome(outcome);
         }
-        Response::from_parts(head, Body::new(body))
+        Response::from_parts(head, body)
     }
 }

@@ -1,21 +1,22 @@
 //! The client of a process: calls services and registers instances.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use trimtab_client_core::caller_info::CallerInfo;
-use trimtab_tls::Credentials;
-use trimtab_tls::credentials::GRACE_MAX;
 
 use crate::balancer::BalancerBuilder;
 use crate::client_inner::ClientInner;
 use crate::endpoint::open_connections::CONNECTIONS_MAX;
+use crate::environment::{self, setting};
 use crate::error::Error;
-use crate::incoming::Incoming;
+use crate::http_client::HttpBuilder;
+use crate::instance::InstanceBuilder;
+use crate::own_release::OwnRelease;
 use crate::registration::RegistrationBuilder;
-use crate::registry::replicas::Replicas;
+use crate::registry::replicas::{DEFAULT_ENDPOINT, Replicas};
+use crate::tls;
 
 /// The maximum length of a program name. Longer names are not used, because the registry limits the
 /// names of processes.
@@ -28,7 +29,7 @@ const PROGRAM_NAME_BYTES_MAX: usize = 64;
 ///
 /// The last calls are reported to the registry then, or when the runtime shuts down. That can delay
 /// the end of the process by a second. [`std::process::exit`] skips this report.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
 }
@@ -39,7 +40,8 @@ pub struct Client {
 pub struct ClientBuilder {
     name: Option<String>,
     part_of: Option<String>,
-    zone: String,
+    endpoints: Option<String>,
+    zone: Option<String>,
     caller_id: Option<String>,
     cache_dir: Option<PathBuf>,
     tls_dir: Option<PathBuf>,
@@ -50,6 +52,20 @@ pub struct ClientBuilder {
 // === impl Client ===
 
 impl Client {
+    /// Creates a client of the registry that `TRIMTAB_ENDPOINTS` names, as the `trimtab` command
+    /// does. Without that variable, the registry is at `127.0.0.1:7070`.
+    ///
+    /// Returns at once and connects in the background. The registry may be unavailable.
+    ///
+    /// # Errors
+    /// As [`ClientBuilder::build`].
+    ///
+    /// # Panics
+    /// Outside a Tokio runtime.
+    pub fn from_env() -> Result<Self, Error> {
+        Self::builder().build()
+    }
+
     /// Creates a client of the registry whose replicas are at `endpoints`: `host:port`, separated
     /// by commas.
     ///
@@ -61,7 +77,7 @@ impl Client {
     /// # Panics
     /// Outside a Tokio runtime.
     pub fn new(endpoints: &str) -> Result<Self, Error> {
-        Self::builder().build(endpoints)
+        Self::builder().endpoints(endpoints).build()
     }
 
     /// Returns settings for a client: its name, its zone, a cache on disk.
@@ -69,15 +85,27 @@ impl Client {
         ClientBuilder::default()
     }
 
-    /// Starts to watch `service`. Await the result to get a [`Balancer`](crate::Balancer). Case is
-    /// ignored, as in a host name.
+    /// Returns the settings of a [`Balancer`](crate::Balancer), which calls `service` by gRPC. Case
+    /// is ignored, as in a host name.
     pub fn service(&self, service: impl Into<String>) -> BalancerBuilder {
         let service = service.into().to_ascii_lowercase();
         BalancerBuilder::new(Arc::clone(&self.inner), service)
     }
 
-    /// Registers an instance of `service`. Call [`start`](RegistrationBuilder::start) when the
-    /// server listens.
+    /// Returns the settings of a client that calls services by HTTP. See
+    /// [`http_client`](crate::http_client).
+    pub fn http(&self) -> HttpBuilder {
+        HttpBuilder::new(Arc::clone(&self.inner))
+    }
+
+    /// Returns the settings of an [`Instance`](crate::Instance), which serves `service` with tonic
+    /// or axum.
+    pub fn instance(&self, service: impl Into<String>) -> InstanceBuilder {
+        InstanceBuilder::new(Arc::clone(&self.inner), service.into())
+    }
+
+    /// Registers a server that cannot take its connections from [`instance`](Self::instance). Call
+    /// [`start`](RegistrationBuilder::start) when the server listens, and drain it before it stops.
     ///
     /// `group` is the release that the instance runs. `address` is the `host:port` that callers
     /// connect to.
@@ -88,41 +116,18 @@ impl Client {
         address: impl Into<String>,
     ) -> RegistrationBuilder {
         let inner = Arc::clone(&self.inner);
-        RegistrationBuilder::new(inner, service.into(), group.into(), address.into())
+        RegistrationBuilder::new(inner, service.into()).located(group.into(), address.into())
     }
 
     /// Reports that the instances of this client serve a certificate that is due for renewal, and
     /// when it ends. The registry raises an alarm until you report `None`.
     ///
-    /// This is for servers that do not read their certificate files again. [`Client::incoming`]
-    /// does not need it.
+    /// This is for `trimtab run`, whose program may not read its certificate files again.
+    #[doc(hidden)]
     pub fn report_ending_certificate(&self, ends: Option<SystemTime>) {
         let since_1970 = ends.and_then(|ends| ends.duration_since(SystemTime::UNIX_EPOCH).ok());
         let seconds = since_1970.unwrap_or_default().as_secs();
         self.inner.leases().set_served_certificate_ends(seconds);
-    }
-
-    /// Accepts calls for the server of an instance. `incoming` is its listener, such as tonic's
-    /// `TcpIncoming`. Pass the result to `Server::serve_with_incoming`.
-    ///
-    /// If this client has a certificate ([`ClientBuilder::tls_dir`]), connections use TLS, and
-    /// callers need a certificate too. Instances that are registered later are registered with
-    /// [`tls`](RegistrationBuilder::tls). Without a certificate, connections have no TLS.
-    ///
-    /// While the replicas run with `--allow-plain-text`, callers without a certificate are accepted
-    /// too.
-    pub fn incoming<I>(&self, incoming: I) -> Incoming<I> {
-        let allow_plain_text = Arc::clone(&self.inner.leases().allow_plain_text);
-        Incoming::new(
-            incoming,
-            self.inner.credentials_to_serve(),
-            allow_plain_text,
-        )
-    }
-
-    /// The replicas of the registry.
-    pub fn replicas(&self) -> &Replicas {
-        self.inner.replicas()
     }
 
     /// The id of this process in the registry's list of callers.
@@ -131,18 +136,16 @@ impl Client {
     }
 }
 
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client")
-            .field("caller_id", &self.caller_id())
-            .field("replicas", self.replicas())
-            .finish_non_exhaustive()
-    }
-}
-
 // === impl ClientBuilder ===
 
 impl ClientBuilder {
+    /// The replicas of the registry: 1 to 64 times `host:port`, separated by commas. Default: the
+    /// environment variable `TRIMTAB_ENDPOINTS`, or else `127.0.0.1:7070`.
+    pub fn endpoints(mut self, endpoints: &str) -> Self {
+        self.endpoints = Some(endpoints.to_owned());
+        self
+    }
+
     /// The name of this process in `trimtab status` and in lists of callers, at most 128 bytes.
     /// Default: the name of the program and its process id.
     pub fn name(mut self, name: impl Into<String>) -> Self {
@@ -153,7 +156,8 @@ impl ClientBuilder {
     /// The service and the group of this process. The console then shows which services call each
     /// other. Names that are not valid are not shown.
     ///
-    /// Default: the environment variables `TRIMTAB_SERVICE` and `TRIMTAB_GROUP`, which `trimtab
+    /// Default: the release of the instances of this client, if they all have the same one.
+    /// Otherwise the environment variables `TRIMTAB_SERVICE` and `TRIMTAB_GROUP`, which `trimtab
     /// run` sets. Without them, the service of the certificate.
     pub fn part_of(mut self, service: &str, group: &str) -> Self {
         self.part_of = Some(format!("{service}/{group}"));
@@ -161,8 +165,9 @@ impl ClientBuilder {
     }
 
     /// The zone that this process runs in. A route can prefer instances of the caller's zone.
+    /// Default: the environment variable `TRIMTAB_ZONE`.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
-        self.zone = zone.into();
+        self.zone = Some(zone.into());
         self
     }
 
@@ -216,50 +221,52 @@ impl ClientBuilder {
     /// Creates the client. See [`Client::new`].
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the message names the endpoint, id, name or file that is not valid.
+    /// [`Error::Invalid`]: the message names the endpoint, id, name or file that is not valid. It
+    /// is also returned if TLS is set, and the crate was built without a feature for TLS.
     ///
     /// # Panics
     /// Outside a Tokio runtime.
-    pub fn build(self, endpoints: &str) -> Result<Client, Error> {
+    pub fn build(self) -> Result<Client, Error> {
+        let has_fixed_release = self.part_of.is_some();
         let random_id = || format!("{:016x}", rand::random::<u64>());
-        let caller = CallerInfo {
+        let caller = Arc::new(CallerInfo {
             id: self.caller_id.unwrap_or_else(random_id).into(),
             secret: rand::random(),
             name: self.name.unwrap_or_else(process_name),
-            part_of: self.part_of.or_else(release_from_env).unwrap_or_default(),
-            zone: self.zone.into(),
+            part_of: self.part_of.map_or_else(release_from_env, Ok)?,
+            zone: setting(self.zone, environment::ZONE)?
+                .unwrap_or_default()
+                .into(),
             connections_max: *CONNECTIONS_MAX,
             instance_metrics: self.instance_metrics,
             reads_bodies: !self.skips_bodies,
-        };
+        });
         caller.validate()?;
+        let own_release = OwnRelease::new(Arc::clone(&caller), has_fixed_release);
+
+        let tls_dir = setting(self.tls_dir, environment::TLS)?;
+        let credentials = tls_dir.as_deref().map(tls::load).transpose()?;
+
         // Clients with the same list start at different replicas.
-        let replicas = Replicas::parse(endpoints)?.starting_at(rand::random_range(0..usize::MAX));
-        let credentials = match self.tls_dir {
-            Some(directory) => Credentials::load(&directory, GRACE_MAX).map(Some),
-            None => Credentials::from_env(),
-        };
-        let credentials = credentials.map_err(|error| Error::Invalid(error.to_string().into()))?;
-        let replicas = match &credentials {
-            Some(credentials) => replicas.with_tls(credentials),
-            None => replicas,
-        };
+        let endpoints = setting(self.endpoints, environment::ENDPOINTS)?;
+        let replicas = Replicas::parse(endpoints.as_deref().unwrap_or(DEFAULT_ENDPOINT))?
+            .starting_at(rand::random_range(0..usize::MAX))
+            .with_credentials(credentials.as_ref());
+
+        let inner = ClientInner::start(replicas, caller, own_release, credentials, self.cache_dir);
         Ok(Client {
-            inner: Arc::new(ClientInner::start(
-                replicas,
-                caller,
-                credentials,
-                self.cache_dir,
-            )),
+            inner: Arc::new(inner),
         })
     }
 }
 
-fn release_from_env() -> Option<String> {
-    let service = std::env::var("TRIMTAB_SERVICE").ok()?;
-    Some(match std::env::var("TRIMTAB_GROUP") {
-        Ok(group) => format!("{service}/{group}"),
-        Err(_) => service,
+/// Returns `SERVICE/GROUP`, `SERVICE`, or an empty text.
+fn release_from_env() -> Result<String, Error> {
+    let service: Option<String> = setting(None, environment::SERVICE)?;
+    let group: Option<String> = setting(None, environment::GROUP)?;
+    Ok(match (service, group) {
+        (Some(service), Some(group)) => format!("{service}/{group}"),
+        (service, _) => service.unwrap_or_default(),
     })
 }
 

@@ -1,18 +1,17 @@
 //! The state that a client shares with its balancers and registrations.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trimtab_client_core::caller_info::CallerInfo;
-use trimtab_tls::Credentials;
 
 use crate::endpoint::subchannel::Protocol;
-use crate::endpoint::tls::{InstanceTls, Proof};
 use crate::error::Error;
+use crate::own_release::OwnRelease;
 use crate::registration::keepalive;
 use crate::registration::leases::Leases;
 use crate::registry::cache::{self, Cache};
@@ -21,6 +20,7 @@ use crate::registry::replicas::Replicas;
 use crate::registry::subscriptions::SharedSubscriptions;
 use crate::registry::watch_task;
 use crate::service::ServiceChannel;
+use crate::tls::{Credentials, InstanceTls, Proof};
 
 /// The streams to the registry and the channels to services. The streams end when this value and
 /// all its channels are dropped.
@@ -29,8 +29,7 @@ pub(crate) struct ClientInner {
     caller: Arc<CallerInfo>,
     /// The certificate of this process. `None`: it uses no TLS.
     credentials: Option<Credentials>,
-    /// Whether this process accepts calls over TLS.
-    serves_tls: AtomicBool,
+    own_release: OwnRelease,
     subscriptions: Arc<SharedSubscriptions>,
     leases: Arc<Leases>,
     /// Balancers of the same service with the same connection settings share a channel.
@@ -51,11 +50,11 @@ impl ClientInner {
     /// Outside a Tokio runtime.
     pub(crate) fn start(
         replicas: Replicas,
-        caller: CallerInfo,
+        caller: Arc<CallerInfo>,
+        own_release: OwnRelease,
         credentials: Option<Credentials>,
         cache_dir: Option<PathBuf>,
     ) -> Self {
-        let caller = Arc::new(caller);
         let stop = CancellationToken::new();
         let cache = cache_dir.map(|directory| {
             let endpoints = replicas.endpoints().map(str::to_owned).collect();
@@ -64,13 +63,13 @@ impl ClientInner {
         let subscriptions = Arc::new(SharedSubscriptions::default());
         tokio::spawn(watch_task::run(
             replicas.clone(),
-            Arc::clone(&caller),
+            own_release.subscribe(),
             Arc::clone(&subscriptions),
             stop.clone(),
         ));
         let last_reports = LastReports {
             replicas: replicas.clone(),
-            caller: Arc::clone(&caller),
+            caller: own_release.subscribe(),
             subscriptions: Arc::clone(&subscriptions),
         };
         tokio::spawn(last_reports.run(stop.clone()));
@@ -84,7 +83,7 @@ impl ClientInner {
             replicas,
             caller,
             credentials,
-            serves_tls: AtomicBool::new(false),
+            own_release,
             subscriptions,
             leases,
             channels: Mutex::default(),
@@ -102,15 +101,17 @@ impl ClientInner {
         &self.caller.id
     }
 
-    /// The certificate to accept calls with. `None`: without TLS.
-    pub(crate) fn credentials_to_serve(&self) -> Option<Credentials> {
-        let has_tls = self.credentials.is_some();
-        self.serves_tls.store(has_tls, Ordering::Relaxed);
-        self.credentials.clone()
+    /// The zone of this process. Empty if it is not known.
+    pub(crate) fn zone(&self) -> &str {
+        &self.caller.zone
     }
 
-    pub(crate) fn serves_tls(&self) -> bool {
-        self.serves_tls.load(Ordering::Relaxed)
+    pub(crate) fn credentials(&self) -> Option<&Credentials> {
+        self.credentials.as_ref()
+    }
+
+    pub(crate) fn own_release(&self) -> &OwnRelease {
+        &self.own_release
     }
 
     pub(crate) fn leases(&self) -> &Leases {
@@ -158,5 +159,14 @@ impl ClientInner {
         if let Some(cache) = &self.cache {
             cache::use_cached_view(cache, &self.subscriptions, service).await;
         }
+    }
+}
+
+impl fmt::Debug for ClientInner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientInner")
+            .field("caller_id", &self.caller_id())
+            .field("replicas", &self.replicas)
+            .finish_non_exhaustive()
     }
 }

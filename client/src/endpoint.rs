@@ -1,10 +1,11 @@
 //! Calls and connections to one instance.
 
 pub(crate) mod connection_set;
+pub(crate) mod failure;
+pub(crate) mod http1;
 pub(crate) mod http2;
 pub(crate) mod open_connections;
 pub(crate) mod subchannel;
-pub(crate) mod tls;
 mod yielding_stream;
 
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use trimtab_client_core::load_report::OpenCall;
 pub(crate) use trimtab_client_core::outcome::Outcome;
 
 use crate::endpoint::connection_set::StreamPermit;
-use crate::endpoint::http2::PendingResponse;
-use crate::endpoint::subchannel::Subchannel;
+use crate::endpoint::failure::PendingResponse;
+use crate::endpoint::subchannel::{ConnectionContext, Subchannel};
 
-/// An instance with its HTTP/2 connections.
+/// An instance with its connections.
 pub(crate) type Endpoint = trimtab_client_core::balance::endpoint::Endpoint<Subchannel>;
 
 /// A call in flight at an endpoint. Dropping it records how the call ended.
@@ -56,9 +57,20 @@ impl InFlight {
         }
     }
 
-    /// Sends the request of the call. Returns `None` if the endpoint has no HTTP/2 connection.
-    pub(crate) fn send(&mut self, request: Request<Body>) -> Option<PendingResponse> {
-        self.stream.as_mut().map(|stream| stream.send(request))
+    /// Sends the request of the call: on its HTTP/2 stream if it has one, and otherwise by
+    /// HTTP/1.1.
+    pub(crate) fn send(
+        &mut self,
+        request: Request<Body>,
+        context: &Arc<ConnectionContext>,
+    ) -> PendingResponse {
+        match &mut self.stream {
+            Some(stream) => stream.send(request),
+            None => {
+                let subchannel = Arc::clone(&self.endpoint.connection);
+                Box::pin(subchannel.send_http1(request, Arc::clone(context)))
+            }
+        }
     }
 
     pub(crate) fn endpoint(&self) -> &Arc<Endpoint> {

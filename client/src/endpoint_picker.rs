@@ -5,11 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::request;
 use tokio::time::Instant;
 use trimtab_client_core::balance::endpoint::Connection as _;
 use trimtab_client_core::explain::Explanation;
-use trimtab_client_core::load_report::OpenCall;
 use trimtab_client_core::sticky::{Affinity, Bucket, StickyKey};
 
 use crate::call::CallOptions;
@@ -25,7 +23,7 @@ use crate::service::ServiceChannel;
 /// ```no_run
 /// # async fn query(address: &str) -> std::io::Result<()> { Ok(()) }
 /// # async fn caller(client: trimtab_client::Client) -> Result<(), trimtab_client::Error> {
-/// let databases = client.service("database").build_picker().await?;
+/// let databases = client.service("database").connect_picker().await?;
 /// let endpoint = databases.pick().await?;
 /// match query(endpoint.address()).await {
 ///     Ok(()) => endpoint.success(),
@@ -78,7 +76,7 @@ impl EndpointPicker {
     /// # Errors
     /// [`Error::NoInstance`]: no endpoint was connected within that time.
     pub async fn pick(&self) -> Result<PickedEndpoint, Error> {
-        self.pick_with(None, &Affinity::default()).await
+        self.pick_with(&Affinity::default()).await
     }
 
     /// Like [`pick`](Self::pick), for a call with a session key. See [`crate::sticky`]. Send
@@ -91,7 +89,7 @@ impl EndpointPicker {
             bucket: None,
             key: Some(key.clone()),
         };
-        self.pick_with(None, &affinity).await
+        self.pick_with(&affinity).await
     }
 
     /// Like [`pick_for_key`](Self::pick_for_key), with the bucket of the request that this process
@@ -104,21 +102,17 @@ impl EndpointPicker {
             bucket: Some(bucket),
             key: None,
         };
-        self.pick_with(None, &affinity).await
+        self.pick_with(&affinity).await
     }
 
-    pub(crate) async fn pick_with(
-        &self,
-        request: Option<&request::Parts>,
-        affinity: &Affinity,
-    ) -> Result<PickedEndpoint, Error> {
-        self.channel.count_if_unreachable(request, affinity);
+    async fn pick_with(&self, affinity: &Affinity) -> Result<PickedEndpoint, Error> {
+        self.channel.count_if_unreachable(None, affinity);
         let deadline = self
             .timeout
             .and_then(|timeout| Instant::now().checked_add(timeout));
-        let in_flight =
-            self.channel
-                .pick(None, &[], request, affinity, self.wait_for_ready, deadline);
+        let in_flight = self
+            .channel
+            .pick(None, &[], None, affinity, self.wait_for_ready, deadline);
         Ok(PickedEndpoint {
             in_flight: in_flight.await?,
             channel: Arc::clone(&self.channel),
@@ -202,26 +196,8 @@ impl PickedEndpoint {
     /// flight. The time after this does not count as latency for balancing. If the value is dropped
     /// later, the call counts as a success.
     pub fn established(&mut self) {
-        self.response_started(None);
-    }
-
-    /// Records the head of a response. `outcome` is set if the head decides it.
-    pub(crate) fn response_started(&mut self, outcome: Option<Outcome>) {
-        self.in_flight.response_started(outcome);
-        let outcome = outcome.unwrap_or(Outcome::Success);
-        self.in_flight.set_outcome(outcome);
-    }
-
-    pub(crate) fn sample_response(&mut self, head: &http::response::Parts) {
-        self.in_flight.sample_response(head);
-    }
-
-    pub(crate) fn call(&mut self) -> &mut OpenCall {
-        &mut self.in_flight.call
-    }
-
-    pub(crate) fn end(self, outcome: Outcome) {
-        self.in_flight.end(outcome);
+        self.in_flight.response_started(None);
+        self.in_flight.set_outcome(Outcome::Success);
     }
 
     /// Reports that the endpoint answered, and ends the call.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use tonic::{Code, Status};
+use tower::BoxError;
 pub use trimtab_proto::error_details::{ErrorDetails, Reason};
 
 /// Why a request to the registry, or a call to a service, failed.
@@ -111,6 +112,15 @@ pub enum Error {
         after: Duration,
     },
 
+    /// An instance cannot listen, or its server has ended with an error.
+    #[error("the instance cannot serve: {}", with_causes(&**.0))]
+    Serve(BoxError),
+
+    /// An HTTP request is not valid, or its response cannot be used.
+    #[cfg(feature = "reqwest")]
+    #[error(transparent)]
+    Reqwest(#[from] reqwest::Error),
+
     /// The registry sent an invalid message.
     #[error("the registry sent a malformed {0}")]
     Malformed(String),
@@ -178,7 +188,22 @@ pub struct AttemptError {
 // === impl Error ===
 
 impl Error {
+    pub(crate) fn invalid(message: impl fmt::Display) -> Self {
+        Self::Invalid(message.to_string().into())
+    }
+
+    /// Whether a time limit was exceeded.
+    pub fn is_timeout(&self) -> bool {
+        match self {
+            Self::Deadline { .. } => true,
+            #[cfg(feature = "reqwest")]
+            Self::Reqwest(error) => error.is_timeout(),
+            _ => false,
+        }
+    }
+
     /// Converts the status of a replica's response to `request`.
+    #[doc(hidden)]
     pub fn from_status(request: &'static str, status: Status) -> Self {
         let message = status.message().to_owned();
         let details = ErrorDetails::of(&status);
@@ -242,7 +267,11 @@ impl From<Error> for Status {
             }
             Error::UnknownOutcome { .. } => Code::Unknown,
             Error::Deadline { .. } => Code::DeadlineExceeded,
-            Error::Malformed(_) => Code::Internal,
+            Error::Malformed(_) | Error::Serve(_) => Code::Internal,
+            #[cfg(feature = "reqwest")]
+            Error::Reqwest(error) if error.is_timeout() => Code::DeadlineExceeded,
+            #[cfg(feature = "reqwest")]
+            Error::Reqwest(_) => Code::Internal,
             Error::Closed => Code::Cancelled,
             Error::Other(status) => status.code(),
         };

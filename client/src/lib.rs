@@ -1,90 +1,42 @@
-//! Load balancing for tonic clients, and registration of instances, with a Trimtab registry.
+//! Lets a tonic or axum server join a Trimtab registry, and calls other services by gRPC or HTTP.
 //!
-//! A [`Balancer`] takes the place of tonic's `Channel`: the client of your service becomes a
-//! `CatalogClient<Balancer>`. Its calls go to the instances that the registry lists. When an
-//! operator shifts traffic to a new release, running callers follow within milliseconds. There is
-//! no proxy.
+//! Calls go to the instances that the registry lists. When an operator shifts traffic to a new
+//! release, running callers follow within milliseconds. There is no proxy.
 //!
-//! The crate works with code that **tonic 0.14** generated:
-//!
-//! ```toml
-//! [dependencies]
-//! trimtab-client = { path = "trimtab/client" }  # a checkout of Trimtab
-//! tonic = "0.14"
-//! tonic-prost = "0.14"  # used by generated code, as the next
-//! prost = "0.14"
-//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
-//!
-//! [build-dependencies]
-//! tonic-prost-build = "0.14"
+//! ```sh
+//! cargo add trimtab-client --path ../trimtab/client --features axum,reqwest,tls-aws-lc
 //! ```
 //!
-//! # Call a service
+//! | feature | what it adds |
+//! |---|---|
+//! | none | serving and calling with tonic 0.14, and a tower service for HTTP calls |
+//! | `axum` | serving with axum 0.8 |
+//! | `reqwest` | HTTP calls with the methods and responses of reqwest 0.13 |
+//! | `tls-aws-lc`, `tls-ring` | TLS. Choose the provider of rustls that your program already has |
+//!
+//! # Serve and call
 //!
 //! ```no_run
-//! # use trimtab_proto::demo::v1::{GetItemRequest, catalog_client::CatalogClient};
-//! use trimtab_client::{Balancer, Client};
+//! # use trimtab_proto::demo::v1::inventory_client::InventoryClient;
+//! # fn routes<A, B>(_: A, _: B) -> axum::Router { axum::Router::new() }
+//! # async fn run() -> Result<(), trimtab_client::Error> {
+//! // TRIMTAB_ENDPOINTS names the registry. One client is enough for a process.
+//! let client = trimtab_client::Client::from_env()?;
 //!
-//! #[tokio::main]
-//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     // The replicas of the registry. One client is enough for a process.
-//!     let client = Client::new("127.0.0.1:7070,127.0.0.1:7071,127.0.0.1:7072")?;
-//!     // "catalog" is the name that the instances registered.
-//!     let balancer: Balancer = client.service("catalog").await?;
-//!     // tonic generated CatalogClient. Clone it, or the balancer, for concurrent calls.
-//!     let mut catalog: CatalogClient<Balancer> = CatalogClient::new(balancer);
-//!     let item = catalog.get_item(GetItemRequest { item_id: 7 }).await?;
-//!     println!("{item:?}");
-//!     Ok(())
-//! }
-//! ```
+//! // A `Balancer` takes the place of tonic's `Channel`.
+//! let inventory = InventoryClient::new(client.service("inventory").connect_lazy()?);
+//! // This one calls URLs such as http://prices.trimtab/items/7.
+//! let http = client.http().build_reqwest()?;
+//! let app = routes(inventory, http);
 //!
-//! # Register an instance
-//!
-//! The server binds its port, registers, and serves. Before it stops, it is drained, so that no
-//! call fails:
-//!
-//! ```no_run
-//! # use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
-//! # use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
-//! # use tonic::{Request, Response, Status};
-//! # struct Items;
-//! # #[tonic::async_trait]
-//! # impl Catalog for Items {
-//! #     async fn get_item(&self, _: Request<GetItemRequest>)
-//! #         -> Result<Response<GetItemResponse>, Status> {
-//! #         Ok(Response::new(GetItemResponse::default()))
-//! #     }
+//! // TRIMTAB_GROUP names the release, and TRIMTAB_HOST this machine.
+//! let instance = client.instance("storefront").bind("0.0.0.0:8080").await?;
+//! instance.serve(|incoming, stop| axum::serve(incoming, app).with_graceful_shutdown(stop)).await
 //! # }
-//! use tonic::transport::Server;
-//! use tonic::transport::server::TcpIncoming;
-//! use trimtab_client::{Client, DRAIN_TIMEOUT, shutdown_signal};
-//!
-//! #[tokio::main]
-//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let client = Client::new("127.0.0.1:7070,127.0.0.1:7071,127.0.0.1:7072")?;
-//!     let incoming = TcpIncoming::bind("0.0.0.0:8080".parse()?)?;
-//!     // This process runs release v42 of "catalog". Callers connect to this address.
-//!     let registration = client.register("catalog", "v42", "10.0.0.5:8080").start().await?;
-//!     // Resolves at SIGTERM or Ctrl-C. Before this call, these signals end the process at once.
-//!     let signal = shutdown_signal()?;
-//!     let stopped = async move {
-//!         tokio::select! {
-//!             () = signal => {}
-//!             // An operator tears the release down.
-//!             () = registration.shutdown_requested() => {}
-//!         }
-//!         // Returns when every caller has confirmed that it sends no new calls.
-//!         if let Err(error) = registration.drain(DRAIN_TIMEOUT).await {
-//!             eprintln!("not drained: {error}");
-//!         }
-//!     };
-//!     // Items implements the trait that tonic generated.
-//!     let server = Server::builder().add_service(CatalogServer::new(Items));
-//!     server.serve_with_incoming_shutdown(incoming, stopped).await?;
-//!     Ok(())
-//! }
 //! ```
+//!
+//! [`Instance::serve`] shows the same for tonic, and describes how an instance stops. See
+//! [`Balancer`] and [`http_client`] for the calls.
 //!
 //! The first group of a service gets all calls. Later groups get no calls until an operator shifts
 //! traffic to them: `trimtab switch catalog v42`. `trimtab serve` starts a registry to try this
@@ -103,7 +55,7 @@
 //! # Service discovery
 //!
 //! A client watches the services that it calls. While the registry is unavailable, calls continue
-//! with the last view. A process that starts in that time waits for the registry, or starts with
+//! with the last view. A process that starts in that time serves, but can call only with
 //! the views in [`ClientBuilder::cache_dir`].
 //!
 //! # Load balancing
@@ -126,28 +78,9 @@
 //! # TLS
 //!
 //! Set `TRIMTAB_TLS`, or [`ClientBuilder::tls_dir`], to a directory with `tls.crt`, `tls.key` and
-//! `ca.crt`. `trimtab cert` makes them. A caller needs nothing else. It uses TLS for the registry,
-//! and for instances that serve TLS. The files may change: new connections use the new files.
-//!
-//! An instance passes its listener through [`Client::incoming`], and serves TLS if it has such a
-//! directory:
-//!
-//! ```no_run
-//! # use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
-//! use tonic::transport::Server;
-//! use tonic::transport::server::TcpIncoming;
-//! use trimtab_client::Client;
-//!
-//! # async fn serve(items: impl Catalog) -> Result<(), Box<dyn std::error::Error>> {
-//! let client = Client::new("registry-1:7070,registry-2:7070,registry-3:7070")?;
-//! let incoming = client.incoming(TcpIncoming::bind("0.0.0.0:8080".parse()?)?);
-//! let registration = client.register("catalog", "v42", "10.0.0.5:8080").start().await?;
-//! let server = Server::builder().add_service(CatalogServer::new(items));
-//! server.serve_with_incoming(incoming).await?;
-//! # drop(registration);
-//! # Ok(())
-//! # }
-//! ```
+//! `ca.crt`. `trimtab cert` makes them. The process then uses TLS for the registry, for its own
+//! [`Instance`], and for instances that serve TLS. The files may change: new connections use the
+//! new files.
 //!
 //! The registry tells callers which identity registered the instance. They send calls only to a
 //! server that proves this identity. The instance finds the identity of a caller in
@@ -168,27 +101,29 @@
 //!
 //! # Other protocols
 //!
-//! [`layer::ResolveLayer`] lets HTTP clients request `http://catalog.trimtab/items/7`. For
-//! everything else, [`BalancerBuilder::build_picker`] names an endpoint for each call.
+//! [`BalancerBuilder::connect_picker_lazy`] names an endpoint for each call that you make yourself.
+//! [`Client::register`] registers a server that has its own listener.
 //!
 //! # Metrics and traces
 //!
 //! The crate reports to the [`metrics`](https://docs.rs/metrics) and
-//! [`tracing`](https://docs.rs/tracing) facades. Install a recorder before the first call.
-//! The [`guide`] lists the metrics, spans and events.
+//! [`tracing`](https://docs.rs/tracing) facades. Install a recorder for `metrics` 0.25 before the
+//! first call. The [`guide`] lists the metrics, spans and events.
 //!
 //! # Examples and tests
 //!
-//! `client/examples` has a caller, an instance, a graceful shutdown, a sticky canary and an HTTP
-//! caller. The crate `trimtab-testing` is a fake registry for your tests. Deploy scripts use the
+//! `client/examples` has a mid tier of three services, a caller, an instance and a sticky
+//! canary. The crate `trimtab-testing` is a fake registry for your tests. Deploy scripts use the
 //! `trimtab` command or the crate `trimtab-admin`.
 
 #[cfg(any(doc, doctest))]
 #[doc = include_str!("guide.md")]
 pub mod guide {}
+pub mod http_client;
 pub mod incoming;
-pub mod layer;
 pub mod propagation;
+// The `trimtab` command and `trimtab-admin` send their requests with it.
+#[doc(hidden)]
 pub mod registry;
 pub mod sticky;
 
@@ -199,13 +134,17 @@ mod client_inner;
 mod connect_timeout;
 mod endpoint;
 mod endpoint_picker;
+mod environment;
 mod error;
+mod instance;
 mod metrics;
 mod open_files;
+mod own_release;
 mod pace;
 mod registration;
 mod service;
 mod shutdown;
+mod tls;
 
 #[doc(inline)]
 pub use trimtab_client_core::{explain, policy};
@@ -215,6 +154,7 @@ pub use call::{Deadline, Idempotent, PickInfo, RetryPolicy};
 pub use client::{Client, ClientBuilder};
 pub use endpoint_picker::{EndpointPicker, PickedEndpoint};
 pub use error::{AttemptError, AttemptErrors, Error, ErrorDetails, Reason, Refusal};
+pub use instance::{Instance, InstanceBuilder, Shutdown};
 pub use registration::{
     DRAIN_TIMEOUT, Drained, Protocol, Readiness, Registration, RegistrationBuilder,
 };

@@ -9,18 +9,19 @@
 //! use tonic::transport::Server;
 //! use trimtab_client::propagation::PropagateLayer;
 //!
-//! # async fn serve(items: impl Catalog) -> Result<(), Box<dyn std::error::Error>> {
-//! Server::builder()
+//! # use trimtab_client::Instance;
+//! # async fn serve(instance: Instance, items: impl Catalog)
+//! # -> Result<(), Box<dyn std::error::Error>> {
+//! let server = Server::builder()
 //!     .layer(PropagateLayer::new([HeaderName::from_static("x-tester")]))
-//!     .add_service(CatalogServer::new(items))
-//!     .serve("0.0.0.0:8080".parse()?)
-//!     .await?;
+//!     .add_service(CatalogServer::new(items));
+//! instance.serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop)).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! The headers are added to each call through a [`Balancer`](crate::Balancer) or a
-//! [`ResolveLayer`](crate::layer::ResolveLayer) in the task of the handler. A header that the call
+//! The headers are added to each call through a [`Balancer`](crate::Balancer) or an
+//! [HTTP client](crate::http_client) in the task of the handler. A header that the call
 //! has already is not replaced. For other tasks, see [`Propagated`].
 //!
 //! Anyone can send a header. Remove these headers from the requests of untrusted clients.
@@ -130,7 +131,7 @@ impl Propagated {
 }
 
 /// Copies all values of the headers with these names, unless `to` has the header.
-fn copy_missing<'a>(
+pub(crate) fn copy_missing<'a>(
     names: impl Iterator<Item = &'a HeaderName>,
     from: &HeaderMap,
     to: &mut HeaderMap,

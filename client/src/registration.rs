@@ -1,9 +1,9 @@
 //! Registers an instance, keeps it registered, and drains it.
 
 pub(crate) mod caller_acks;
-pub(crate) mod instance;
 pub(crate) mod keepalive;
 pub(crate) mod leases;
+pub(crate) mod registered;
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -17,8 +17,8 @@ use trimtab_proto::v1::registration_client::RegistrationClient;
 use crate::client_inner::ClientInner;
 use crate::error::Error;
 use crate::registration::caller_acks::wait_for_acks;
-use crate::registration::instance::{NO_LIMIT, RegisteredInstance};
 use crate::registration::leases::{Key, Lease};
+use crate::registration::registered::{NO_LIMIT, RegisteredInstance};
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::DEFAULT_DEADLINE;
 
@@ -37,7 +37,7 @@ pub struct RegistrationBuilder {
     client: Arc<ClientInner>,
     request: wire::RegisterRequest,
     instance: wire::Instance,
-    tls: Option<bool>,
+    id: Option<String>,
     ttl: Option<Duration>,
     startup_timeout: Option<Duration>,
 }
@@ -85,12 +85,8 @@ pub struct Registration {
 // === impl RegistrationBuilder ===
 
 impl RegistrationBuilder {
-    pub(crate) fn new(
-        client: Arc<ClientInner>,
-        service: String,
-        group: String,
-        address: String,
-    ) -> Self {
+    pub(crate) fn new(client: Arc<ClientInner>, service: String) -> Self {
+        let zone = client.zone().to_owned();
         Self {
             client,
             request: wire::RegisterRequest {
@@ -99,13 +95,11 @@ impl RegistrationBuilder {
                 ..wire::RegisterRequest::default()
             },
             instance: wire::Instance {
-                id: address.clone(),
-                group,
-                address,
+                zone,
                 status: wire::InstanceStatus::Ready.into(),
                 ..wire::Instance::default()
             },
-            tls: None,
+            id: None,
             ttl: None,
             startup_timeout: None,
         }
@@ -117,11 +111,12 @@ impl RegistrationBuilder {
     /// Use the same id after a restart if an operator's `trimtab instance drain` should stay in
     /// effect.
     pub fn id(mut self, id: impl Into<String>) -> Self {
-        self.instance.id = id.into();
+        self.id = Some(id.into());
         self
     }
 
     /// The zone that the instance runs in. A route can prefer instances of the caller's zone.
+    /// Default: the zone of the client.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.instance.zone = zone.into();
         self
@@ -160,6 +155,7 @@ impl RegistrationBuilder {
     /// Set it in a program that registers other processes. Use a random number for each process, or
     /// 0 to distinguish them by id. When another process registers the same address, and the old
     /// instance sends no keepalives, the registry removes the old instance at once.
+    #[doc(hidden)]
     pub fn process_id(mut self, process_id: u32) -> Self {
         self.request.process_id = process_id;
         self
@@ -173,10 +169,9 @@ impl RegistrationBuilder {
     }
 
     /// Whether the instance serves TLS, with the certificate of this client. Callers then send
-    /// calls only to a server that proves the same identity. Default: whether
-    /// [`Client::incoming`](crate::Client::incoming) accepts connections over TLS.
+    /// calls only to a server that proves the same identity. Default: no.
     pub fn tls(mut self, serves_tls: bool) -> Self {
-        self.tls = Some(serves_tls);
+        self.request.tls = serves_tls;
         self
     }
 
@@ -189,6 +184,7 @@ impl RegistrationBuilder {
 
     /// How long [`start`](Self::start) tries while no replica of the registry answers. Default: no
     /// limit.
+    #[doc(hidden)]
     pub fn startup_timeout(mut self, limit: Duration) -> Self {
         self.startup_timeout = Some(limit);
         self
@@ -200,31 +196,48 @@ impl RegistrationBuilder {
     ///
     /// # Errors
     /// [`Error::Invalid`]: the message names the field, its value and the rule. [`Error::Refused`]:
-    /// the group is being torn down. [`Error::Unavailable`]: no replica answered within
-    /// [`startup_timeout`](Self::startup_timeout).
-    pub async fn start(mut self) -> Result<Registration, Error> {
+    /// for example, the group is being torn down. [`Error::PermissionDenied`] and
+    /// [`Error::Unauthenticated`]: the certificate does not allow it.
+    pub async fn start(self) -> Result<Registration, Error> {
+        let limit = self.startup_timeout.unwrap_or(NO_LIMIT);
+        let registration = self.prepare()?;
+        registration.register_within(limit).await?;
+        Ok(registration)
+    }
+
+    /// Sets the group, and the address that callers connect to.
+    pub(crate) fn located(mut self, group: String, address: String) -> Self {
+        self.instance.group = group;
+        self.instance.address = address;
+        self
+    }
+
+    /// Returns a registration that has no lease yet.
+    pub(crate) fn prepare(mut self) -> Result<Registration, Error> {
         let ttl = self.ttl.map(prost_types::Duration::try_from).transpose();
         self.request.ttl = ttl.map_err(|_| {
             let given = self.ttl.unwrap_or_default();
             Error::Invalid(format!("ttl {given:?} must be 3 seconds to 10 minutes").into())
         })?;
+
+        self.instance.id = self.id.unwrap_or_else(|| self.instance.address.clone());
         let lease = Arc::new(Lease::new(Key {
             service: self.request.service.clone(),
             instance_id: self.instance.id.clone(),
         }));
-        self.request.tls = self.tls.unwrap_or_else(|| self.client.serves_tls());
+        self.client
+            .own_release()
+            .instance_started(&self.request.service, &self.instance.group);
         self.request.instance = Some(self.instance);
         self.client.leases().add(&lease)?;
+
+        let instance = Arc::new(RegisteredInstance::new(self.client, lease, self.request));
         let stop = CancellationToken::new();
-        // Removes the lease again when it is dropped.
-        let registration = Registration {
-            instance: Arc::new(RegisteredInstance::new(self.client, lease, self.request)),
-            _stop: stop.clone().drop_guard(),
-        };
-        let limit = self.startup_timeout.unwrap_or(NO_LIMIT);
-        registration.instance.register_within(limit).await?;
-        tokio::spawn(Arc::clone(&registration.instance).keep_registered(stop));
-        Ok(registration)
+        tokio::spawn(Arc::clone(&instance).keep_registered(stop.clone()));
+        Ok(Registration {
+            instance,
+            _stop: stop.drop_guard(),
+        })
     }
 }
 
@@ -240,6 +253,11 @@ impl fmt::Debug for RegistrationBuilder {
 // === impl Registration ===
 
 impl Registration {
+    /// Gets the first lease. It tries for `limit` while the registry is unavailable.
+    pub(crate) async fn register_within(&self, limit: Duration) -> Result<(), Error> {
+        self.instance.register_within(limit).await
+    }
+
     /// The name of the service.
     pub fn service(&self) -> &str {
         &self.instance.lease.key.service
@@ -297,6 +315,7 @@ impl Registration {
 
     /// Waits until an operator has drained the instance with `trimtab instance drain`. It then gets
     /// no new calls. The drain can be older than this process. The crate also logs it as a warning.
+    #[doc(hidden)]
     pub async fn drained_by_operator(&self) {
         let mut drained = self.instance.lease.drained.subscribe();
         // Fails only when the sender is dropped, but `self` owns it.
@@ -304,6 +323,7 @@ impl Registration {
     }
 
     /// Waits until no drain by an operator applies to the instance.
+    #[doc(hidden)]
     pub async fn undrained(&self) {
         let mut drained = self.instance.lease.drained.subscribe();
         let _ = drained.wait_for(|drained| !drained).await;
@@ -312,6 +332,7 @@ impl Registration {
     /// Waits until no replica of the registry answers keepalives, and returns the last error.
     /// Callers continue to call this instance. The registration continues when the registry is
     /// available again.
+    #[doc(hidden)]
     pub async fn registry_away(&self) -> String {
         let mut away = self.instance.client.leases().away();
         let reason = away.wait_for(Option::is_some).await;
@@ -322,6 +343,7 @@ impl Registration {
     }
 
     /// Waits until the registry answers keepalives.
+    #[doc(hidden)]
     pub async fn registry_back(&self) {
         let mut away = self.instance.client.leases().away();
         let _ = away.wait_for(Option::is_none).await;
@@ -332,9 +354,8 @@ impl Registration {
     /// [`DRAIN_TIMEOUT`] is a good value.
     ///
     /// After this, shut the server down gracefully: it may still receive and process calls that
-    /// were sent before. `client/examples/graceful_shutdown.rs` shows all steps. This function does
-    /// not wait for callers that are not connected to the registry. They notice when the server
-    /// closes their connections.
+    /// were sent before. This function does not wait for callers that are not connected to the
+    /// registry. They notice when the server closes their connections.
     ///
     /// # Errors
     /// [`Error::Unavailable`]: no replica answered. If all replicas refuse connections, it tries
@@ -384,6 +405,7 @@ impl Registration {
     ///
     /// # Errors
     /// As [`deregister`](Self::deregister).
+    #[doc(hidden)]
     pub async fn deregister_exited(self, exit_code: u32) -> Result<(), Error> {
         self.leave(Some(exit_code)).await
     }

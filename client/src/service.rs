@@ -23,12 +23,12 @@ use trimtab_client_core::watch::subscriptions::{Source, ViewState};
 
 use crate::endpoint::open_connections::{CONNECTIONS_MAX, ClosedEndpoints};
 use crate::endpoint::subchannel::{ConnectionContext, Protocol, Subchannel};
-use crate::endpoint::tls::InstanceTls;
 use crate::endpoint::{Endpoint, InFlight};
 use crate::error::Error;
 use crate::metrics::ServiceMetrics;
 use crate::pace::pause_after;
 use crate::registry::subscriptions::Subscription;
+use crate::tls::InstanceTls;
 
 /// The maximum number of concurrent attempts to connect, for one service.
 const ATTEMPTS_AT_ONCE: usize = 256;
@@ -152,6 +152,10 @@ impl ServiceChannel {
         &self.shared.metrics
     }
 
+    pub(crate) fn connection_context(&self) -> &Arc<ConnectionContext> {
+        &self.shared.context
+    }
+
     /// The revision of the view in use; 0 before the first view.
     pub(crate) fn revision(&self) -> u64 {
         self.shared.picker.load().revision()
@@ -261,15 +265,30 @@ impl ServiceChannel {
             Some(deadline) => timeout_at(deadline, picked).await.ok().flatten(),
             None => picked.await,
         };
-        let in_flight = picked.ok_or_else(|| {
-            let no_instance = self.shared.no_instance(request);
-            let untrusted = self.subscription.untrusted();
-            untrusted
-                .filter(|_| self.revision() == 0)
-                .unwrap_or(no_instance)
-        })?;
+        let in_flight = picked.ok_or_else(|| self.why_no_endpoint(request))?;
         waiting.found();
         Ok(in_flight)
+    }
+
+    /// The error of a call that found no endpoint.
+    fn why_no_endpoint(&self, request: Option<&request::Parts>) -> Error {
+        let mut error = self.shared.no_instance(request);
+
+        let reason = match *self.subscription.view_state().borrow() {
+            ViewState::Unknown => "the registry has not answered yet; check TRIMTAB_ENDPOINTS",
+            ViewState::Absent { .. } => "no service of this name is registered",
+            _ => return error,
+        };
+        if self.revision() == 0
+            && let Some(untrusted) = self.subscription.untrusted()
+        {
+            return untrusted;
+        }
+
+        if let Error::NoInstance { last_error, .. } = &mut error {
+            *last_error = Some(reason.to_owned());
+        }
+        error
     }
 
     /// Like [`ServiceChannel::pick`], without waiting. Returns the choice for the next try if no
@@ -304,7 +323,7 @@ impl Shared {
             let (now, rng) = (Instant::now(), &mut rand::rng());
             let (endpoint, pick_context) = pick(picker, choice, tried, affinity, now, rng)?;
             let stream = match self.context.protocol {
-                Protocol::Tcp => None,
+                Protocol::Tcp | Protocol::Http1 => None,
                 Protocol::Http2 { .. } => match endpoint.connection.acquire_stream() {
                     Some(stream) => Some(stream),
                     None => {

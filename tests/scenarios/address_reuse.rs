@@ -108,7 +108,7 @@ async fn address_reused_by_another_service_gets_no_calls_to_the_dead_instance() 
     let alive = Process::start(&cluster, service, 2, &unused_address().to_string()).await;
     let client = Client::new(&cluster.endpoints()).expect("a client");
     let balancer = client.service("catalog").idempotent(true);
-    let balancer = balancer.await.expect("known");
+    let balancer = balancer.connect().await.expect("known");
     eventually(
         "a call",
         async || call(&balancer).await,
@@ -137,7 +137,7 @@ async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_
     }
     let client = Client::new(&cluster.endpoints()).expect("a client");
     let balancer = client.service("catalog").idempotent(true);
-    let balancer = balancer.await.expect("known");
+    let balancer = balancer.connect().await.expect("known");
     for process in &v1 {
         eventually(
             "a call",

@@ -57,7 +57,7 @@ async fn every_caller_keeps_the_weights_within_a_call_or_two() {
     let mut callers = Vec::new();
     for made in made.clone() {
         let client = Client::new(&cluster.endpoints()).expect("valid");
-        let balancer = client.service("catalog").await.expect("known");
+        let balancer = client.service("catalog").connect().await.expect("known");
         let stop = Arc::clone(&stop);
         callers.push(tokio::spawn(async move {
             let mut client = CatalogClient::new(balancer);
@@ -127,6 +127,7 @@ async fn no_idempotent_call_fails_when_instances_are_killed_one_by_one() {
     let balancer = client
         .service("catalog")
         .idempotent(true)
+        .connect()
         .await
         .expect("known");
     let stop = Arc::new(AtomicBool::new(false));
@@ -169,7 +170,7 @@ async fn traffic_goes_on_without_a_registry_and_follows_it_when_it_is_back() {
     let mut cluster = Cluster::start(3).await;
     let _instances = instances(&cluster, &[("v1", 2), ("v2", 2)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
-    let mut caller = CatalogClient::new(client.service("catalog").await.expect("known"));
+    let mut caller = CatalogClient::new(client.service("catalog").connect().await.expect("known"));
     for id in cluster.running() {
         cluster.stop(id).await;
     }
@@ -209,7 +210,7 @@ async fn drained_instance_gets_no_calls_after_all_acks() {
     let cluster = Cluster::start(1).await;
     let instances = instances(&cluster, &[("v1", 3)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
-    let balancer = client.service("catalog").await.expect("known");
+    let balancer = client.service("catalog").connect().await.expect("known");
     let mut caller = CatalogClient::new(balancer.clone());
     let mut counts = Counts::new();
     for _ in 0..60 {
@@ -228,7 +229,7 @@ async fn drained_instance_gets_no_calls_after_all_acks() {
         .adjust("catalog", &instances[0].0, Adjustment::Undrain)
         .await;
     // A picker uses only connected endpoints, so the instance may need a short time.
-    let picker = client.service("catalog").build_picker().await;
+    let picker = client.service("catalog").connect_picker().await;
     let picker = picker.expect("known");
     let pick = async || picker.pick().await.expect("an instance");
     let is_back = |picked: &PickedEndpoint| picked.instance_id() == instances[0].0;
@@ -241,7 +242,7 @@ async fn drained_instance_gets_no_calls_after_an_election() {
     let mut cluster = Cluster::start(3).await;
     let instances = instances(&cluster, &[("v1", 2)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
-    let balancer = client.service("catalog").await.expect("known");
+    let balancer = client.service("catalog").connect().await.expect("known");
     let traffic = Traffic::start(&CatalogClient::new(balancer), 4);
     cluster
         .adjust("catalog", "v1-0", Adjustment::Drain(None))
@@ -263,7 +264,7 @@ async fn call_in_flight_refuses_teardown_while_its_caller_moves_to_another_repli
     let mut cluster = Cluster::start(3).await;
     let _instances = instances(&cluster, &[("v1", 1), ("v2", 1)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
-    let picker = client.service("catalog").build_picker().await;
+    let picker = client.service("catalog").connect_picker().await;
     let picker = picker.expect("known");
     let call = picker.pick().await.expect("an available instance");
     cluster.shift("catalog", &[("v2", 10_000)]).await;

@@ -97,7 +97,10 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
     for service in ["catalog", "cart"] {
         let directory = certificates.of(&format!("service/{service}"));
         let client = Client::builder().name(service).tls_dir(directory);
-        let client = client.build(&cluster.endpoints()).expect("a client");
+        let client = client
+            .endpoints(&cluster.endpoints())
+            .build()
+            .expect("a client");
         let instance = client.register(service, "v1", address_of(service));
         registrations.push(instance.start().await.expect("registered"));
     }

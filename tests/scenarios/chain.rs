@@ -67,7 +67,8 @@ async fn start_link(
 async fn chain_stays_in_the_new_releases_whatever_their_names() {
     let cluster = Cluster::start(1).await;
     let client = Client::new(&cluster.endpoints()).expect("a client");
-    let balancer = async |service: &str| client.service(service).await.expect("a balancer");
+    let balancer =
+        async |service: &str| client.service(service).connect().await.expect("a balancer");
     let prices = ["v2", "v10"].map(|group| Instance::start(group, group));
     for instance in &prices {
         let (group, address) = (&instance.group, instance.address());

@@ -92,7 +92,7 @@ async fn client_crate_reports_latencies_and_failures() {
     let client = Client::new(&cluster.endpoints()).expect("valid");
     let picker = client
         .service("catalog")
-        .build_picker()
+        .connect_picker()
         .await
         .expect("known");
     let calls = (0..CALLS).map(|number| {

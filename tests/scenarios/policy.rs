@@ -198,7 +198,7 @@ async fn running_caller_applies_a_new_policy() {
     let client = Client::new(&cluster.endpoints()).expect("valid");
     let picker = client
         .service("catalog")
-        .build_picker()
+        .connect_picker()
         .await
         .expect("known");
     eventually(

@@ -56,7 +56,11 @@ async fn each_request_of_the_vectors_goes_to_its_group() {
     let text = |value: &Value| value.as_str().expect("a text").to_owned();
     let instances = ["v1", "v2", "v3"].map(|group| Instance::start(group, group));
     let (cluster, client) = catalog(&instances).await;
-    let mut balancer = client.service("catalog").await.expect("a balancer");
+    let mut balancer = client
+        .service("catalog")
+        .connect()
+        .await
+        .expect("a balancer");
     let rules = serde_json::from_value(vectors["rules"].clone()).expect("rules");
     cluster.set_rules("catalog", rules).await;
 
@@ -78,9 +82,9 @@ async fn retries_and_hedges_stay_in_the_group_of_the_rule() {
     let (old, new) = (Instance::start("v1", "a"), Instance::start_group("v2", 2));
     let (cluster, client) = catalog([&old, &new[0], &new[1]]).await;
     let builder = || client.service("catalog").idempotent(true);
-    let retrying = builder().await.expect("a balancer");
+    let retrying = builder().connect().await.expect("a balancer");
     let hedging = builder().hedge_after(Duration::from_millis(5));
-    let hedging = hedging.await.expect("a balancer");
+    let hedging = hedging.connect().await.expect("a balancer");
     cluster.set_rules("catalog", vec![tester_to("v2")]).await;
 
     for instance in &new {
@@ -99,7 +103,11 @@ async fn retries_and_hedges_stay_in_the_group_of_the_rule() {
 async fn call_fails_without_an_instance_unless_its_rule_has_a_fallback() {
     let (old, mut new) = (Instance::start("v1", "a"), Instance::start("v2", "b"));
     let (cluster, client) = catalog([&old, &new]).await;
-    let balancer = client.service("catalog").await.expect("a balancer");
+    let balancer = client
+        .service("catalog")
+        .connect()
+        .await
+        .expect("a balancer");
     let mut rule = tester_to("v2");
     cluster.set_rules("catalog", vec![rule.clone()]).await;
     new.kill();
@@ -128,7 +136,11 @@ async fn call_fails_without_an_instance_unless_its_rule_has_a_fallback() {
 async fn calls_by_rule_are_counted_apart_and_in_flight_with_the_others() {
     let instance = Instance::start("v1", "a");
     let (cluster, client) = catalog([&instance]).await;
-    let balancer = client.service("catalog").await.expect("a balancer");
+    let balancer = client
+        .service("catalog")
+        .connect()
+        .await
+        .expect("a balancer");
     cluster.set_rules("catalog", vec![tester_to("v1")]).await;
     let plain = || Request::new(GetItemRequest::default());
     let describe = async || {

@@ -9,7 +9,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tonic::Code;
 use tonic::service::Routes;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, Teardown};
 use trimtab_admin::rollout::{Plan, Start};
@@ -280,17 +279,23 @@ async fn instance_with_tls_is_scraped_only_for_its_deployer() {
     let cluster = Cluster::start_secure(1).await;
     let client = Client::builder()
         .tls_dir(cluster.certificates().of("service/catalog"))
-        .build(&cluster.endpoints())
+        .endpoints(&cluster.endpoints())
+        .build()
         .expect("a client");
-    let listener = TcpListener::bind(unused_address()).await.expect("bound");
-    let address = listener.local_addr().expect("an address").to_string();
+    let address = unused_address().to_string();
+    let instance = client
+        .instance("catalog")
+        .register(false)
+        .tls(true)
+        .shutdown_on(std::future::pending());
+    let instance = instance.bind(&address).await.expect("bound");
     let metrics = Routes::default()
         .into_axum_router()
         .fallback(async || "process_open_fds 17\n");
-    tokio::spawn(Server::builder().serve_with_incoming(
-        Routes::from(metrics),
-        client.incoming(TcpIncoming::from(listener)),
-    ));
+    let server = Server::builder().add_routes(Routes::from(metrics));
+    tokio::spawn(
+        instance.serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop)),
+    );
     let _instance = client
         .register("catalog", "v1", address)
         .tls(true)

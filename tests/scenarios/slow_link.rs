@@ -91,9 +91,6 @@ async fn large_view_reaches_a_caller() {
     let cluster = registry(1).await;
     let link = slow_link(&cluster.endpoints());
     let client = Client::new(&link.address()).expect("valid");
-    let balancer = client
-        .service("catalog")
-        .startup_timeout(WAIT_TIMEOUT)
-        .await;
+    let balancer = client.service("catalog").connect().await;
     balancer.expect("the first view");
 }

@@ -26,9 +26,3 @@ pub mod source;
 pub mod traffic;
 pub mod trait_vectors;
 pub mod watch_stream;
-
-/// Compiles the examples of `docs/start/rust.md`. A published crate cannot include a file outside
-/// its directory.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/start/rust.md")]
-struct RustPage;

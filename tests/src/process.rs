@@ -35,6 +35,18 @@ pub fn user_command(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
     command
 }
 
+/// The command of an example of the client crate. `cargo test` builds the examples, but not with
+/// `--test`.
+///
+/// # Panics
+/// When this test does not run in a directory of Cargo.
+pub fn example(name: &str) -> Command {
+    // Cargo builds tests in `target/*/deps`, and examples in `target/*/examples`.
+    let test = std::env::current_exe().expect("a path");
+    let built = test.ancestors().nth(2).expect("a target directory");
+    user_command(built.join("examples").join(name), &[])
+}
+
 /// Removes the `TRIMTAB_*` variables of the environment from a command.
 pub fn clear_settings(command: &mut Command) {
     for (variable, _) in std::env::vars_os() {

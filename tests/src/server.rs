@@ -28,6 +28,20 @@ impl Server {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Debug,
     {
+        Server::with_listener(address, |listener| {
+            serve(TcpIncoming::from(listener).with_nodelay(Some(true)))
+        })
+    }
+
+    /// As [`Server::start`], for a server that takes a listener.
+    ///
+    /// # Panics
+    /// When the address does not become free.
+    pub fn with_listener<F, E>(address: &str, serve: impl FnOnce(TcpListener) -> F) -> Server
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Debug,
+    {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -38,7 +52,7 @@ impl Server {
         let address = listener.local_addr().expect("bound");
         let guard = runtime.enter();
         let listener = TcpListener::from_std(listener).expect("a listener");
-        let served = serve(TcpIncoming::from(listener).with_nodelay(Some(true)));
+        let served = serve(listener);
         drop(guard);
         runtime.spawn(async { served.await.expect("the server runs until it is killed") });
         Server {

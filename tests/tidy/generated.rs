@@ -25,6 +25,7 @@ const PROTO: &[&str] = &[
     "trimtab/internal/v1/peer_service.proto",
     "trimtab/internal/v1/snapshot_file.proto",
     "trimtab/demo/v1/catalog_service.proto",
+    "trimtab/demo/v1/inventory_service.proto",
     "trimtab/xds/v1/resources.proto",
     "trimtab/xds/v1/metrics.proto",
     "envoy/service/discovery/v3/ads.proto",

@@ -76,8 +76,8 @@ const REGISTRY: &[&[&str]] = &[
 
 /// The modules of the client, in the same order.
 const CLIENT: &[&[&str]] = &[
-    &["layer"],
     &["client"],
+    &["http_client", "instance"],
     &["balancer"],
     &["endpoint_picker"],
     &["client_inner", "registration"],
@@ -87,6 +87,7 @@ const CLIENT: &[&[&str]] = &[
     &["registry"],
     &["call::status_details"],
     &["incoming", "propagation"],
+    &["tls"],
 ];
 
 /// The modules of the client's part without I/O, in the same order.

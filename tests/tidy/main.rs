@@ -179,9 +179,19 @@ fn versions_are_named_once() {
 /// The first line of each Rust block in the README names the source file of the block.
 #[test]
 fn the_readme_shows_code_that_is_compiled() {
-    let readme = fs::read_to_string(root().join("README.md")).expect("readable");
+    assert_shows_compiled_code("README.md");
+}
+
+#[test]
+fn the_rust_page_shows_code_that_is_compiled() {
+    assert_shows_compiled_code("docs/start/rust.md");
+}
+
+/// Each block of Rust begins with the name of a file, which must contain its other lines.
+fn assert_shows_compiled_code(page: &str) {
+    let text = fs::read_to_string(root().join(page)).expect("readable");
     let mut blocks = 0;
-    for block in readme.split("```rust\n").skip(1) {
+    for block in text.split("```rust\n").skip(1) {
         let block = block.split("```").next().unwrap_or_default();
         let (from, shown) = block
             .split_once('\n')
@@ -199,7 +209,7 @@ fn the_readme_shows_code_that_is_compiled() {
         );
         blocks += 1;
     }
-    assert!(blocks >= 2, "the README must show a caller and an instance");
+    assert!(blocks >= 2, "{page} must show a caller and an instance");
 }
 
 /// The architecture page names files by their path from the root of the project.

@@ -63,6 +63,38 @@ fn tests_reuse_the_build_of_cargo_run() {
     );
 }
 
+/// rustls panics in a program that has two providers and installs none. So the client crate must
+/// enable only the provider that its user has chosen.
+#[test]
+fn client_crate_brings_only_what_its_features_name() {
+    let optional = ["aws-lc-rs", "axum", "reqwest", "ring", "rustls"];
+    for (features, expected) in [
+        ("", &[][..]),
+        ("axum,reqwest", &["axum", "reqwest"]),
+        ("tls-ring,reqwest", &["reqwest", "ring", "rustls"]),
+        ("tls-aws-lc", &["aws-lc-rs", "rustls"]),
+    ] {
+        let tree = cargo(&[
+            "tree",
+            "--locked",
+            "--package=trimtab-client",
+            "--edges=normal",
+            "--prefix=none",
+            "--features",
+            features,
+        ]);
+        let packages: BTreeSet<&str> = tree
+            .lines()
+            .filter_map(|line| line.split(' ').next())
+            .collect();
+        let found: Vec<&str> = optional
+            .into_iter()
+            .filter(|name| packages.contains(name))
+            .collect();
+        assert_eq!(found, expected, "with the features {features:?}");
+    }
+}
+
 fn cargo(arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO"));
     let output = command.args(arguments).current_dir(root()).output();

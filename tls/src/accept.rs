@@ -32,8 +32,8 @@ const NEEDS_TLS: &[u8] = b"\0\0\0\x04\0\0\0\0\0\
 /// How a port accepts connections.
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptOptions {
-    /// `h2` or `http/1.1`.
-    pub protocol: &'static str,
+    /// The protocols for ALPN, the preferred one first: `h2` and `http/1.1`.
+    pub protocols: &'static [&'static str],
     /// Whether clients without a certificate are accepted.
     pub allow_anonymous: bool,
     /// Whether connections without TLS are accepted.
@@ -92,7 +92,7 @@ pub async fn accept(
     }
     let loaded = credentials.current_for_server();
     let refused = Arc::default();
-    let config = loaded.server_config(options.protocol, options.allow_anonymous, &refused);
+    let config = loaded.server_config(options.protocols, options.allow_anonymous, &refused);
     let config = Arc::new(config.map_err(io::Error::other)?);
     let accepted = TlsAcceptor::from(config)
         .accept(LimitedSocket::new(stream))

@@ -286,12 +286,12 @@ impl Loaded {
         Ok(config)
     }
 
-    /// The settings for an accepted connection. `protocol` is `h2` or `http/1.1`. `is_optional`:
+    /// The settings for an accepted connection. `protocols` are those for ALPN. `is_optional`:
     /// clients without a certificate are accepted. `refused` gets the identity if the certificate
     /// has expired or was revoked.
     pub(crate) fn server_config(
         &self,
-        protocol: &str,
+        protocols: &[&str],
         is_optional: bool,
         refused: &Arc<OnceLock<Identity>>,
     ) -> Result<ServerConfig, String> {
@@ -304,7 +304,10 @@ impl Loaded {
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         config.max_fragment_size = Some(RECORD_BYTES);
-        config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
+        config.alpn_protocols = protocols
+            .iter()
+            .map(|name| name.as_bytes().to_vec())
+            .collect();
         Ok(config)
     }
 

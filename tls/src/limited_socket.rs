@@ -30,6 +30,11 @@ impl LimitedSocket {
     }
 
     /// The underlying socket.
+    pub fn get_ref(&self) -> &TcpStream {
+        &self.socket
+    }
+
+    /// The underlying socket.
     pub fn get_mut(&mut self) -> &mut TcpStream {
         &mut self.socket
     }

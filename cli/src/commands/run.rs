@@ -57,8 +57,9 @@ A second SIGTERM skips the wait, a third kills the program. Other signals are pa
 except for SIGKILL, SIGSTOP, SIGTSTP and those that report a fault, such as SIGSEGV.
 The command exits with the exit code of the program, or with 0 after a teardown. The program gets
 the variables TRIMTAB_SERVICE, TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID, TRIMTAB_ADDRESS, TRIMTAB_ZONE,
-TRIMTAB_ENDPOINTS and TRIMTAB_TLS. Its gRPC clients can call xds:///SERVICE without a bootstrap
-file: it gets GRPC_XDS_BOOTSTRAP_CONFIG, unless a bootstrap is set.
+TRIMTAB_ENDPOINTS, TRIMTAB_TLS, TRIMTAB_SERVES_TLS and TRIMTAB_REGISTER=false. Its gRPC clients can
+call xds:///SERVICE without a bootstrap file: it gets GRPC_XDS_BOOTSTRAP_CONFIG, unless a bootstrap
+is set.
 
 Checks:
   tcp, tcp://HOST:PORT             accepts a connection
@@ -305,6 +306,9 @@ impl RunArgs {
             ("TRIMTAB_INSTANCE_ID", id.to_owned()),
             ("TRIMTAB_ADDRESS", address.to_owned()),
             ("TRIMTAB_ZONE", zone),
+            // A program with the client crate must serve as this command registers it.
+            ("TRIMTAB_REGISTER", "false".to_owned()),
+            ("TRIMTAB_SERVES_TLS", self.instance.serves_tls.to_string()),
             ("TRIMTAB_ENDPOINTS", global.endpoints.clone()),
             (TLS_VARIABLE, global.tls.clone().unwrap_or_default()),
         ]

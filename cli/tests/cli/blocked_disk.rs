@@ -143,7 +143,7 @@ fn clients_leave(choose: fn(&Registry) -> u64) {
     let runtime = Runtime::new().unwrap();
     let _within = runtime.enter();
     let client = Client::new(&balancer.address()).unwrap();
-    let catalog = runtime.block_on(async { client.service("catalog").await.unwrap() });
+    let catalog = runtime.block_on(async { client.service("catalog").connect().await.unwrap() });
     let traffic = Traffic::start(&CatalogClient::new(catalog), 1);
     runtime.block_on(traffic.reaches("v2"));
     balancer.set_targets(&Vec::from_iter(registry.endpoints().split(',')));

@@ -93,7 +93,10 @@ fn run_script(page: &str, script: &str) {
     )
     .env(
         "PATH",
-        format!("{programs}:{}", std::env::var("PATH").unwrap()),
+        format!(
+            "{programs}:{programs}/examples:{}",
+            std::env::var("PATH").unwrap()
+        ),
     )
     .current_dir(&directory)
     .stdout(output.reopen().unwrap())

@@ -44,7 +44,7 @@ fn change_is_confirmed_by_all_callers_after_a_follower_crashed() {
     let callers = [(); 8].map(|()| {
         runtime.block_on(async {
             let client = Client::new(&endpoints).unwrap();
-            client.service("catalog").await.unwrap()
+            client.service("catalog").connect().await.unwrap()
         })
     });
     let status = registry.run_at(&others, &["status", "catalog", "--output", "json"]);
@@ -129,7 +129,7 @@ fn callers_from_before_a_restart_are_waited_for() {
     let runtime = Runtime::new().unwrap();
     let _caller = runtime.block_on(async {
         let client = Client::new(&registry.endpoints()).unwrap();
-        client.service("catalog").await.unwrap()
+        client.service("catalog").connect().await.unwrap()
     });
     let kept = registry.data_dir(1).join("callers");
     let is_kept = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("catalog");

@@ -36,8 +36,8 @@ fn names_keep_their_case_and_callers_may_use_any() {
 
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = Client::builder().caller_id(&id).zone("AZ1");
-        let client = client.build(&registry.endpoints()).unwrap();
-        let _picker = client.service(by_name).build_picker().await.unwrap();
+        let client = client.endpoints(&registry.endpoints()).build().unwrap();
+        let _picker = client.service(by_name).connect_picker().await.unwrap();
     });
 
     let other = registry.run(&["register", "catalog", "1.4.0-snapshot", "127.0.0.1:9042"]);

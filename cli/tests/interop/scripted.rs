@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use axum::body::Body;
 use bytes::Bytes;
 use http::{Request, Response, request};
 use http_body_util::{BodyExt as _, Empty};
-use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as Http;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tower::{BoxError, Layer as _, ServiceExt as _};
-use trimtab_client::layer::{Resolve, ResolveLayer, ResponseBody};
+use tower::{BoxError, ServiceExt as _};
+use trimtab_client::http_client::HttpService;
 use trimtab_client::{Client, Registration};
 use trimtab_tests::address::unused_address;
 
@@ -55,15 +55,16 @@ pub(crate) struct Instance {
 #[derive(Clone)]
 pub(crate) struct Caller {
     edge: Option<String>,
-    http: Resolve<Http<HttpConnector, Empty<Bytes>>>,
+    to_edge: Http<HttpConnector, Empty<Bytes>>,
+    to_instances: HttpService,
 }
 
 impl Caller {
     pub(crate) fn new(client: &Client, edge: Option<&Edge>) -> Caller {
-        let http = Http::builder(TokioExecutor::new()).build_http();
         Caller {
             edge: edge.map(|edge| edge.address().to_owned()),
-            http: ResolveLayer::new(client.clone()).layer(http),
+            to_edge: Http::builder(TokioExecutor::new()).build_http(),
+            to_instances: client.http().build_service().expect("a client"),
         }
     }
 
@@ -81,11 +82,12 @@ impl Caller {
     }
 
     /// Returns when the headers of the response have arrived.
-    pub(crate) async fn begin(
-        self,
-        request: request::Builder,
-    ) -> Result<Response<ResponseBody<Incoming>>, BoxError> {
-        self.http.oneshot(request.body(Empty::new())?).await
+    pub(crate) async fn begin(self, request: request::Builder) -> Result<Response<Body>, BoxError> {
+        let request = request.body(Empty::new())?;
+        Ok(match self.edge {
+            Some(_) => self.to_edge.oneshot(request).await?.map(Body::new),
+            None => self.to_instances.oneshot(request).await?.map(Body::new),
+        })
     }
 
     /// Reads the whole response, unless it fails.

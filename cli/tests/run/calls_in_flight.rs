@@ -45,7 +45,7 @@ async fn stop_signal_waits_for_a_stream_and_not_for_an_idle_client() {
     program.tell("serve-grpc").await;
     supervisor.event("registered").await;
     let client = Client::new(&fixture.cluster.endpoints()).unwrap();
-    let mut health = HealthClient::new(client.service(SERVICE).await.unwrap());
+    let mut health = HealthClient::new(client.service(SERVICE).connect().await.unwrap());
     let request = HealthCheckRequest {
         service: STREAM.to_owned(),
     };

@@ -14,6 +14,7 @@ mod checks;
 mod container;
 mod fixture;
 mod flags;
+mod mid_tier;
 mod registry_away;
 mod shutdown;
 mod streams;

@@ -209,6 +209,8 @@ async fn program_gets_its_registration_in_its_environment() {
         ("TRIMTAB_INSTANCE_ID", "a"),
         ("TRIMTAB_ADDRESS", &fixture.address),
         ("TRIMTAB_ZONE", "eu-1a"),
+        ("TRIMTAB_REGISTER", "false"),
+        ("TRIMTAB_SERVES_TLS", "false"),
         ("TRIMTAB_ENDPOINTS", &fixture.cluster.endpoints()),
     ] {
         assert_eq!(program.ask(&format!("env {variable}")).await, value);

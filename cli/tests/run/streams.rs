@@ -30,8 +30,11 @@ impl Scene {
         program.tell("serve-grpc").await;
         supervisor.event("registered").await;
         let client = Client::builder().name("chat");
-        let client = client.build(&fixture.cluster.endpoints()).unwrap();
-        let balancer = client.service(SERVICE).await.unwrap();
+        let client = client
+            .endpoints(&fixture.cluster.endpoints())
+            .build()
+            .unwrap();
+        let balancer = client.service(SERVICE).connect().await.unwrap();
         let request = HealthCheckRequest {
             service: STREAM.to_owned(),
         };

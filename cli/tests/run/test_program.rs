@@ -235,7 +235,7 @@ async fn serve(
 ) {
     let listener = listen().await;
     let options = AcceptOptions {
-        protocol: "http/1.1",
+        protocols: &["http/1.1"],
         allow_anonymous: true,
         allow_plain_text: false,
     };

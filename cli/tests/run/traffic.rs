@@ -32,7 +32,7 @@ struct Traffic {
 impl Traffic {
     async fn begin(endpoints: &str) -> Self {
         let client = Client::new(endpoints).unwrap();
-        let balancer = client.service(SERVICE).await.unwrap();
+        let balancer = client.service(SERVICE).connect().await.unwrap();
         let is_over = Arc::new(AtomicBool::new(false));
         let answered: Vec<Arc<AtomicU64>> = (0..CALLERS).map(|_| Arc::default()).collect();
         let callers = answered.iter().map(|answered| {

@@ -68,7 +68,7 @@ impl Load {
             ready.start().await.expect("registered"),
             starting.start().await.expect("registered"),
         ];
-        let balancer = client.service(CALLED).await.expect("a balancer");
+        let balancer = client.service(CALLED).connect().await.expect("a balancer");
         let traffic = Traffic::start(&CatalogClient::new(balancer.clone()), 4);
         let written = Arc::new(Mutex::new(Written::default()));
         let stop = CancellationToken::new();

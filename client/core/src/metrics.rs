@@ -88,7 +88,7 @@ impl CallCounters {
         let counter = match outcome {
             Outcome::Success => &self.success,
             Outcome::ClientError => &self.client_error,
-            Outcome::Failure | Outcome::ConnectionLost => &self.failure,
+            Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost => &self.failure,
             Outcome::Overloaded => &self.overloaded,
             Outcome::Overtaken | Outcome::Cancelled | Outcome::Abandoned => &self.cancelled,
             Outcome::NotSent => return,

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | `Success` | success | call |
 //! | `ClientError` | success | client error |
-//! | `Failure` | failure | failed call |
+//! | `Failure`, `Reset` | failure | failed call |
 //! | `ConnectionLost`, `Overloaded` | nothing | failed call |
 //! | `Overtaken` | failure | given up |
 //! | `Cancelled` | failure, if it waited long | given up |
@@ -26,8 +26,10 @@ pub enum Outcome {
     ClientError,
     /// The endpoint did not answer, or the response is a failure of the endpoint.
     Failure,
-    /// The connection broke. The endpoint needs no ejection: it takes no calls while it is
-    /// disconnected.
+    /// A connection broke that carried only this call. The endpoint still gets other calls.
+    Reset,
+    /// The connection of all calls broke. The endpoint needs no ejection: it takes no calls while
+    /// it is disconnected.
     ConnectionLost,
     /// The endpoint reported that it is overloaded.
     Overloaded,

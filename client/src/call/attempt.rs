@@ -6,20 +6,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::{Request, Response};
+use http::Response;
 use hyper::body::Incoming;
-use hyper::client::conn::TrySendError;
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::body::Body;
 use tracing::Span;
 use tracing::field::Empty;
 use trimtab_proto::calls::Status;
 
-use crate::call::classify::outcome_of_error;
 use crate::call::status_details::drop_unreadable;
-use crate::endpoint::http2::PendingResponse;
+use crate::endpoint::failure::{Failure, PendingResponse};
 use crate::endpoint::{Connection, Endpoint, InFlight, Outcome};
-use crate::error::with_causes;
 
 /// A request that was sent to one endpoint.
 struct Attempt {
@@ -39,14 +35,6 @@ pub(crate) enum Event {
     Failure(InFlight, Failure),
     /// The time given to [`Attempts::next`] was reached.
     Timer,
-}
-
-/// The reason why an attempt has no response.
-pub(crate) struct Failure {
-    pub(crate) outcome: Outcome,
-    pub(crate) reason: String,
-    /// The request body, if it was not sent.
-    pub(crate) unsent: Option<Body>,
 }
 
 // === impl Attempts ===
@@ -104,7 +92,7 @@ impl Attempts {
             let attempt = &mut self.0[position];
             let response = Pin::new(&mut attempt.response);
             let response = match attempt.span.in_scope(|| response.poll(cx)) {
-                Poll::Ready(response) => response.map_err(Failure::from),
+                Poll::Ready(response) => response,
                 Poll::Pending => {
                     let timeout = attempt.timeout.as_mut();
                     if timeout.is_none_or(|timeout| timeout.as_mut().poll(cx).is_pending()) {
@@ -163,33 +151,5 @@ impl Attempts {
 
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.0.iter().map(|attempt| attempt.in_flight.endpoint())
-    }
-}
-
-// === impl Failure ===
-
-impl Failure {
-    pub(crate) fn new(outcome: Outcome, reason: impl Into<String>) -> Self {
-        Self {
-            outcome,
-            reason: reason.into(),
-            unsent: None,
-        }
-    }
-}
-
-impl From<TrySendError<Request<Body>>> for Failure {
-    fn from(mut error: TrySendError<Request<Body>>) -> Self {
-        let unsent = error.take_message().map(Request::into_body);
-        let error = error.into_error();
-        let outcome = match unsent {
-            Some(_) => Outcome::NotSent,
-            None => outcome_of_error(&error),
-        };
-        Self {
-            outcome,
-            reason: with_causes(&error),
-            unsent,
-        }
     }
 }

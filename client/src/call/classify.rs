@@ -2,9 +2,6 @@
 //!
 //! docs/reference/reports.md has the table of all statuses.
 
-use std::error::Error;
-
-use h2::Reason;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use tonic::Code;
 use trimtab_proto::calls::{self, Status};
@@ -85,28 +82,6 @@ pub(crate) fn of_end(
     let status = trailers.and_then(|trailers| grpc_status(trailers, limit));
     let status = status.unwrap_or(if is_grpc { Status::BROKEN } else { head });
     (status, outcome_of(status))
-}
-
-/// The outcome of a call that ended with this error.
-pub(crate) fn outcome_of_error(error: &hyper::Error) -> Outcome {
-    let cause = error.source().and_then(|cause| cause.downcast_ref());
-    let Some(cause): Option<&h2::Error> = cause else {
-        return if error.is_user() {
-            Outcome::Abandoned
-        } else {
-            Outcome::ConnectionLost
-        };
-    };
-    match cause.reason() {
-        // The server did not process this request (RFC 9113, section 8.7), or any request after an
-        // earlier stream (section 6.8).
-        Some(Reason::REFUSED_STREAM) if cause.is_reset() && cause.is_remote() => Outcome::NotSent,
-        Some(Reason::NO_ERROR) if cause.is_go_away() && cause.is_remote() => Outcome::NotSent,
-        Some(_) if cause.is_reset() => Outcome::Failure,
-        Some(_) => Outcome::ConnectionLost,
-        // The request cannot be sent over HTTP/2.
-        None => Outcome::Abandoned,
-    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::time::Instant;
 
-/// The gRPC header that has the remaining time of a call.
+/// The header that has the remaining time of a call. HTTP has no standard one, so its requests get
+/// that of gRPC too.
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// gRPC allows eight digits before the unit.
@@ -80,11 +81,9 @@ impl Limit {
     }
 
     /// Writes the remaining time into the headers of an attempt.
-    pub(crate) fn write(&self, headers: &mut HeaderMap, is_grpc: bool, now: Instant) {
+    pub(crate) fn write(&self, headers: &mut HeaderMap, now: Instant) {
         let left = self.end.saturating_duration_since(now);
-        if let Ok(value) = HeaderValue::try_from(written(left))
-            && is_grpc
-        {
+        if let Ok(value) = HeaderValue::try_from(written(left)) {
             headers.insert(GRPC_TIMEOUT, value);
         }
     }
@@ -171,7 +170,7 @@ mod tests {
         let hour = Deadline::after(Duration::from_secs(3_600));
         let told = |limit: &Limit, now| {
             let mut headers = headers("2S");
-            limit.write(&mut headers, true, now);
+            limit.write(&mut headers, now);
             headers.get(GRPC_TIMEOUT).cloned().unwrap()
         };
         let by_header = Limit::of(&headers("2S"), Some(&hour), None).unwrap();

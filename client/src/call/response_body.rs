@@ -7,23 +7,23 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use http::{Version, response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::Status;
 use trimtab_proto::calls;
 
-use crate::call::classify::{self, outcome_of_error};
+use crate::call::classify::{self, is_grpc};
 use crate::call::deadline::Limit;
 use crate::call::status_details::drop_unreadable;
+use crate::endpoint::failure::outcome_of_error;
 use crate::endpoint::{Connection, InFlight, Outcome};
 use crate::error::Error;
 use crate::error::with_causes;
 use crate::service::ServiceChannel;
 
-/// The response body of a `Balancer`. The call counts as in flight until the body has ended or is
-/// dropped.
-pub(crate) struct ResponseBody {
+/// The body of a response. The call counts as in flight until the body has ended or is dropped.
+pub struct ResponseBody {
     inner: Incoming,
     /// `None` when the call has ended.
     in_flight: Option<InFlight>,
@@ -33,6 +33,7 @@ pub(crate) struct ResponseBody {
     outcome: Option<Outcome>,
     /// Whether this is a gRPC response, which ends with a status in its trailers.
     is_grpc: bool,
+    version: Version,
     limit: Option<Limit>,
     /// Created when the caller must wait for the body. Most bodies arrive with the headers.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -41,17 +42,24 @@ pub(crate) struct ResponseBody {
 impl ResponseBody {
     pub(crate) fn new(
         inner: Incoming,
+        head: &response::Parts,
         channel: Arc<ServiceChannel>,
-        in_flight: InFlight,
-        is_grpc: bool,
+        mut in_flight: InFlight,
         limit: Option<Limit>,
     ) -> Self {
+        // Many HTTP callers look only at the status, and drop the body.
+        let is_grpc = is_grpc(&head.headers);
+        if !is_grpc {
+            in_flight.set_outcome(Outcome::Success);
+        }
+
         Self {
             inner,
             channel,
             in_flight: Some(in_flight),
             outcome: None,
             is_grpc,
+            version: head.version,
             limit,
             deadline: None,
         }
@@ -65,6 +73,18 @@ impl ResponseBody {
         } else if let Some(in_flight) = &mut self.in_flight {
             in_flight.set_outcome(outcome);
         }
+    }
+
+    /// Keeps the call in flight until `closed` returns. A WebSocket continues after its response.
+    pub(crate) fn end_call_after(&mut self, closed: impl Future<Output = ()> + Send + 'static) {
+        let in_flight = self.in_flight.take();
+        let channel = Arc::clone(&self.channel);
+        tokio::spawn(async move {
+            closed.await;
+            // The call must end before the last load report of the channel.
+            drop(in_flight);
+            drop(channel);
+        });
     }
 
     /// Ends the call. The rest of the body can still be read.
@@ -107,7 +127,7 @@ impl ResponseBody {
     }
 
     /// Ends the call. Returns the error for an exceeded deadline.
-    fn late(&mut self, end: (calls::Status, Outcome)) -> Status {
+    fn late(&mut self, end: (calls::Status, Outcome)) -> Error {
         let (address, service) = (self.address(), self.channel.service());
         let error = Error::Deadline {
             waiting_for: format!("the rest of the response of {service} at {address}"),
@@ -117,18 +137,18 @@ impl ResponseBody {
                 .map_or_else(Default::default, |limit| limit.after),
         };
         self.end_with(end);
-        error.into()
+        error
     }
 
     /// Ends the call. Returns the error for an incomplete response.
-    fn broken(&mut self, outcome: Outcome, reason: String) -> Status {
+    fn broken(&mut self, outcome: Outcome, reason: String) -> Error {
         let broken = Error::Broken {
             service: self.channel.service().to_string(),
             address: self.address(),
             reason,
         };
         self.end(outcome);
-        broken.into()
+        broken
     }
 }
 
@@ -136,12 +156,12 @@ type PolledFrame = Result<Frame<Bytes>, hyper::Error>;
 
 impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Status;
+    type Error = Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let this = &mut *self;
         let polled = Pin::new(&mut this.inner).poll_frame(cx);
         if this.is_late(&polled, cx) {
@@ -171,12 +191,15 @@ impl Body for ResponseBody {
                     in_flight.call.add_body(data);
                     if this.inner.is_end_stream() {
                         in_flight.call.end_body();
+                        if !this.is_grpc {
+                            this.end(Outcome::Success);
+                        }
                     }
                 }
                 Some(Ok(frame))
             }
             Some(Err(error)) => {
-                let outcome = match outcome_of_error(&error) {
+                let outcome = match outcome_of_error(&error, this.version) {
                     Outcome::ConnectionLost => Outcome::ConnectionLost,
                     _ => Outcome::Failure,
                 };

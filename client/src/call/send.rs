@@ -5,7 +5,7 @@ use http::{Request, Uri};
 
 use crate::call::Call;
 use crate::endpoint::InFlight;
-use crate::endpoint::http2::PendingResponse;
+use crate::endpoint::failure::PendingResponse;
 
 impl Call {
     /// Sends the request. Returns `None` if the endpoint's address is not valid, or the body was
@@ -21,19 +21,21 @@ impl Call {
         headers.clone_from(&self.head.headers);
         let context = in_flight.context();
         if let Some(limit) = &self.limit {
-            limit.write(headers, self.is_grpc, context.started.into());
+            limit.write(headers, context.started.into());
         }
         if let Some(bucket) = context.bucket {
             bucket.write_to(headers);
         }
-        in_flight.send(request)
+        Some(in_flight.send(request, self.channel.connection_context()))
     }
 
     fn uri_at(&self, in_flight: &InFlight) -> Option<Uri> {
         let mut uri = self.head.uri.clone().into_parts();
         let connection = &in_flight.endpoint().connection;
         uri.scheme = Some(connection.scheme().clone());
-        uri.authority = Some(connection.authority()?.clone());
+        if uri.authority.is_none() {
+            uri.authority = Some(connection.authority()?.clone());
+        }
         uri.path_and_query
             .get_or_insert(PathAndQuery::from_static("/"));
         Uri::from_parts(uri).ok()

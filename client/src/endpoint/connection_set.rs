@@ -10,7 +10,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Request;
+use futures_util::TryFutureExt;
+use http::{Request, Version};
 use hyper::client::conn::http2::SendRequest;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -18,7 +19,8 @@ use tokio::time::interval;
 use tonic::body::Body;
 use trimtab_client_core::balance::endpoint_stats::EndpointStats;
 
-use crate::endpoint::http2::{Http2, PendingResponse, Spawner, reason};
+use crate::endpoint::failure::{Failure, PendingResponse};
+use crate::endpoint::http2::{Http2, Spawner, reason};
 use crate::endpoint::open_connections::{Counted, are_too_many};
 
 /// The maximum number of connections from one process to one endpoint that take calls.
@@ -337,7 +339,8 @@ impl Connection {
 impl StreamPermit {
     /// Sends the request of the call.
     pub(crate) fn send(&mut self, request: Request<Body>) -> PendingResponse {
-        Box::pin(self.sender.try_send_request(request))
+        let response = self.sender.try_send_request(request);
+        Box::pin(response.map_err(|error| Failure::from_hyper(error, Version::HTTP_2)))
     }
 }
 

@@ -2,14 +2,10 @@
 
 use std::error::Error as _;
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use http::{Request, Response};
-use hyper::body::Incoming;
-use hyper::client::conn::TrySendError;
 use hyper::client::conn::http2::{Builder, Connection, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -17,15 +13,11 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
-use trimtab_tls::connect::ClientStream;
 
 use crate::endpoint::yielding_stream::YieldingStream;
 use crate::error::with_causes;
 use crate::registry::failed_attempt::needs_tls;
-
-/// A request that was sent. Dropping it before the response arrives cancels it.
-pub(crate) type PendingResponse =
-    Pin<Box<dyn Future<Output = Result<Response<Incoming>, TrySendError<Request<Body>>>> + Send>>;
+use crate::tls::ClientStream;
 
 type Io = TokioIo<InspectReader<YieldingStream<ClientStream>, Box<dyn FnMut(&[u8]) + Send>>>;
 

@@ -7,7 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use http::uri::{Authority, Scheme};
+use http::{Request, Response};
+use hyper::body::Incoming;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
@@ -15,15 +18,19 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
 use trimtab_client_core::backoff::Backoff;
+use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStats};
+use trimtab_client_core::outcome::Outcome;
 
 use crate::connect_timeout::ConnectTimeout;
-use crate::endpoint::Connection;
 use crate::endpoint::connection_set::{ConnectionSet, StreamPermit};
+use crate::endpoint::failure::Failure;
+use crate::endpoint::http1;
 use crate::endpoint::http2::{Http2, open};
 use crate::endpoint::open_connections::ClosedEndpoints;
-use crate::endpoint::tls::InstanceTls;
+use crate::tls::{ClientStream, InstanceTls};
 
 /// The longest time limit of an attempt to connect.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
@@ -61,6 +68,9 @@ pub(crate) enum Protocol {
         /// The time between pings. `None`: no pings.
         keepalive: Option<Duration>,
     },
+    /// Calls use HTTP/1.1 connections of this crate. An endpoint counts as connected from a
+    /// successful test until a call cannot connect.
+    Http1,
     /// The caller has its own connections. This crate tests the endpoint with a TCP connection.
     Tcp,
 }
@@ -76,6 +86,7 @@ pub(crate) struct Subchannel {
     /// Notified when consecutive failures reach their limit.
     suspicion: Arc<Notify>,
     connections: Arc<ConnectionSet>,
+    http1: Arc<http1::Pool>,
     /// Set at each read from one of the connections.
     heard: Arc<AtomicBool>,
     /// One permit, for a lookup of the host name.
@@ -136,7 +147,7 @@ impl Subchannel {
             next_attempt: Mutex::new(Some(Arc::clone(&context.connecting))),
             ..Self::new(address, stream_freed)
         });
-        if context.protocol != Protocol::Tcp {
+        if let Protocol::Http2 { .. } = context.protocol {
             subchannel.stats.set_free_streams(0);
         }
         tokio::spawn(run(Arc::clone(&subchannel), context));
@@ -154,6 +165,7 @@ impl Subchannel {
             stats,
             suspicion: Arc::default(),
             connections: Arc::new(connections),
+            http1: Arc::default(),
             heard: Arc::default(),
             lookup: Arc::new(Semaphore::new(1)),
             connect_timeout: ConnectTimeout::new(CONNECT_TIMEOUT_MAX),
@@ -186,15 +198,62 @@ impl Subchannel {
         self.suspicion.notify_one();
     }
 
-    /// Call it when the caller could not reach the endpoint. Only needed for [`Protocol::Tcp`].
+    /// Call it when a call could not connect. HTTP/2 connections notice that themselves.
     pub(crate) fn report_unreachable(&self) {
         if self.state() == ConnectionState::Connected {
             self.unreachable.notify_one();
         }
     }
 
-    /// Opens the first connection or an additional connection.
-    async fn connect(&self, context: &ConnectionContext) -> Result<(), String> {
+    /// Sends a request by HTTP/1.1, on an idle connection or on a new one.
+    pub(crate) async fn send_http1(
+        self: Arc<Self>,
+        request: Request<Body>,
+        context: Arc<ConnectionContext>,
+    ) -> Result<Response<Incoming>, Failure> {
+        let connected = match self.http1.take_idle() {
+            Some(idle) => Ok(idle),
+            // The future of a handshake is large, and most calls do not need it.
+            None => Box::pin(self.connect_http1(&context)).await,
+        };
+        let connection = match connected {
+            Ok(connection) => connection,
+            Err(reason) => {
+                self.report_unreachable();
+                return Err(Failure {
+                    outcome: Outcome::NotSent,
+                    reason,
+                    unsent: Some(request.into_body()),
+                });
+            }
+        };
+
+        let mut response = self.http1.send(connection, request).await;
+        if let Err(failure) = &mut response
+            && self.tls_identity.is_some()
+            && self.scheme == Scheme::HTTP
+        {
+            failure.reason += "; the instance serves TLS, so set TRIMTAB_TLS";
+        }
+        response
+    }
+
+    async fn connect_http1(
+        &self,
+        context: &ConnectionContext,
+    ) -> Result<http1::Connection, String> {
+        let stream = self
+            .limit_attempt(context, self.connect_tls(context))
+            .await?;
+        self.http1.open(stream).await
+    }
+
+    /// Runs an attempt to connect, within the limits for its time and for concurrent attempts.
+    async fn limit_attempt<T>(
+        &self,
+        context: &ConnectionContext,
+        attempt: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
         let permit = context.attempts.acquire().await;
         let permit = permit.map_err(|error| error.to_string())?;
         let (began, limit) = (Instant::now(), self.connect_timeout.get());
@@ -205,16 +264,22 @@ impl Subchannel {
             sleep(limit - ConnectTimeout::FIRST).await;
         };
         let connected = tokio::select! {
-            connected = self.attempt(context) => connected,
+            connected = attempt => connected,
             () = timed_out => Err(format!("no connection within {limit:.1?}")),
         };
         self.connect_timeout.record(began.elapsed().min(limit));
         connected
     }
 
+    /// Opens an HTTP/2 connection. For other protocols, it only tests that a connection can be
+    /// made.
     async fn attempt(&self, context: &ConnectionContext) -> Result<(), String> {
         match context.protocol {
             Protocol::Tcp => drop(self.connect_tcp(context).await?),
+            Protocol::Http1 => {
+                let mut stream = self.connect_tls(context).await?;
+                context.tls.check_accepted(&mut stream).await?;
+            }
             Protocol::Http2 { keepalive } => {
                 let opened = self.connect_http2(context, keepalive, &self.heard).await?;
                 self.connections.add(opened);
@@ -229,11 +294,22 @@ impl Subchannel {
         keepalive: Option<Duration>,
         heard: &Arc<AtomicBool>,
     ) -> Result<Http2, String> {
+        let mut stream = self.connect_tls(context).await?;
+        context.tls.check_accepted(&mut stream).await?;
+        open(stream, keepalive, heard).await
+    }
+
+    /// Connects, with TLS if that applies to the instance.
+    async fn connect_tls(&self, context: &ConnectionContext) -> Result<ClientStream, String> {
         let stream = self.connect_tcp(context).await?;
+
         let host = self.authority.as_ref().map_or("", Authority::host);
         let identity = self.tls_identity.as_ref();
-        let stream = context.tls.secure(stream, host, identity).await?;
-        open(stream, keepalive, heard).await
+        let protocol = match context.protocol {
+            Protocol::Http1 => "http/1.1",
+            _ => "h2",
+        };
+        context.tls.secure(stream, host, identity, protocol).await
     }
 
     async fn connect_tcp(&self, context: &ConnectionContext) -> Result<TcpStream, String> {
@@ -262,7 +338,7 @@ impl Subchannel {
     /// Waits until another connection is needed. Returns the reason. Returns `None` if there are
     /// connections and all their streams are in use.
     async fn connection_needed(&self, protocol: Protocol) -> Option<String> {
-        if protocol != Protocol::Tcp {
+        if let Protocol::Http2 { .. } = protocol {
             return self.connections.connection_needed().await;
         }
         if self.state() == ConnectionState::Connected {
@@ -285,6 +361,9 @@ impl Subchannel {
     }
 
     fn set_state(&self, state: ConnectionState, context: &ConnectionContext) {
+        // Reports from before this change are outdated.
+        self.unreachable.notified().now_or_never();
+
         self.stats.set_state(state);
         if state == ConnectionState::Connected {
             *context.connected.lock() = Some(Arc::clone(&context.connecting));
@@ -336,9 +415,13 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
         *subchannel.next_attempt.lock() = None;
         subchannel.set_state(ConnectionState::Disconnected, &context);
         subchannel.connections.close();
+        let last_calls = async {
+            subchannel.connections.ended().await;
+            subchannel.http1.close().await;
+        };
         let reason = tokio::select! {
             biased;
-            () = subchannel.connections.ended() => return,
+            () = last_calls => return,
             _ = async { context.closed.add().await } => "too many removed instances have calls without an answer",
             () = context.tls.revoked(subchannel.tls_identity.as_deref()) => {
                 "the identity of the instance is revoked"
@@ -346,9 +429,16 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
         };
         subchannel.connections.abort(reason);
     };
+    let upkeep = async {
+        match context.protocol {
+            Protocol::Http2 { .. } => end_when_it_hangs(&subchannel, &context).await,
+            Protocol::Http1 => subchannel.http1.close_idle().await,
+            Protocol::Tcp => std::future::pending().await,
+        }
+    };
     tokio::select! {
         () = connections => {}
-        () = end_when_it_hangs(&subchannel, &context), if context.protocol != Protocol::Tcp => {}
+        () = upkeep => {}
     }
 }
 
@@ -360,7 +450,9 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
         // Calls wait for the first attempt. They also wait for one attempt after a connection
         // broke, and after the instance became READY.
         let mut connecting = subchannel.next_attempt.lock().take();
-        let connected = subchannel.connect(context).await;
+        let connected = subchannel
+            .limit_attempt(context, subchannel.attempt(context))
+            .await;
         match &connected {
             Ok(()) if subchannel.state() == ConnectionState::Connected => {}
             Ok(()) => {

@@ -2,10 +2,12 @@
 //! files of an instance.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
-use trimtab_tls::Identity;
+
+type Identity = Arc<str>;
 
 /// The number of connections that end when the process has no free file.
 const FREED: usize = 32;

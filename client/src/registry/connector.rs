@@ -9,11 +9,9 @@ use http::uri::Authority;
 use parking_lot::Mutex;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
-use tokio_util::either::Either;
-use trimtab_tls::connect::{ClientStream, ConnectError, connect};
-use trimtab_tls::{Credentials, Expected, RoleMapping};
 
 use crate::connect_timeout::ConnectTimeout;
+use crate::tls::{self, ClientStream, ConnectError, Credentials};
 
 /// After this time without an answer from DNS, the addresses of the last lookup are used.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(300);
@@ -84,17 +82,7 @@ impl Connector {
     async fn connect_to(&self, address: SocketAddr) -> Result<ClientStream, ConnectError> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        let Some(credentials) = &self.credentials else {
-            return Ok(Either::Right(stream));
-        };
-        // Without mappings, which belong to the replicas. They are always valid.
-        let roles = RoleMapping::new(credentials.current().identity(), &[]);
-        let expected = Expected::Replica {
-            roles: roles.unwrap_or_default(),
-            id: None,
-        };
-        let stream = connect(stream, self.authority.host(), credentials, expected).await?;
-        Ok(Either::Left(stream))
+        tls::connect_to_replica(stream, self.authority.host(), self.credentials.as_ref()).await
     }
 }
 

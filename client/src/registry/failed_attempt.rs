@@ -5,9 +5,9 @@ use std::io;
 use std::time::Duration;
 
 use tonic::{Code, ConnectError, Status};
-use trimtab_tls::connect::{ConnectError as TlsConnectError, error_text};
 
 use crate::error::{AttemptError, ErrorDetails, Reason};
+use crate::tls::{self, error_text};
 
 /// The trailer in which an overloaded server sets the wait before a retry, in milliseconds.
 pub(crate) const PUSHBACK: &str = "grpc-retry-pushback-ms";
@@ -85,7 +85,7 @@ pub(crate) fn has_timed_out(status: &Status) -> bool {
 fn is_connect_timeout(error: &(dyn StdError + 'static)) -> bool {
     matches!(
         error.downcast_ref(),
-        Some(TlsConnectError::Io(error)) if error.kind() == io::ErrorKind::TimedOut
+        Some(tls::ConnectError::Io(error)) if error.kind() == io::ErrorKind::TimedOut
     )
 }
 
@@ -93,10 +93,7 @@ fn is_connect_timeout(error: &(dyn StdError + 'static)) -> bool {
 /// them uses TLS.
 pub(crate) fn is_unauthenticated(status: &Status) -> bool {
     has_cause(status, |error| {
-        let refused = matches!(
-            error.downcast_ref(),
-            Some(TlsConnectError::Refused(_) | TlsConnectError::NoTls)
-        );
+        let refused = matches!(error.downcast_ref(), Some(tls::ConnectError::Untrusted(_)));
         refused || needs_tls(error)
     })
 }
@@ -140,7 +137,7 @@ pub(crate) fn attempt_error(endpoint: &str, status: &Status) -> AttemptError {
 /// A short description of a status: its innermost cause.
 pub(crate) fn describe(status: &Status) -> String {
     if has_cause(status, needs_tls) {
-        return "the replica needs TLS; set --tls or TRIMTAB_TLS".to_owned();
+        return "the replica needs TLS; set TRIMTAB_TLS".to_owned();
     }
     let mut innermost: Option<&(dyn StdError + 'static)> = status.source();
     while let Some(cause) = innermost.and_then(|error| error.source()) {

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tokio::runtime;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -32,7 +33,7 @@ const DELAY: Duration = Duration::from_secs(1);
 /// Sends the last reports of one client. Dropping it sends what is left, and blocks until then.
 pub(crate) struct LastReports {
     pub(crate) replicas: Replicas,
-    pub(crate) caller: Arc<CallerInfo>,
+    pub(crate) caller: watch::Receiver<Arc<CallerInfo>>,
     pub(crate) subscriptions: Arc<SharedSubscriptions>,
 }
 
@@ -58,7 +59,7 @@ impl LastReports {
 
     /// Blocks until a replica has the report, at most for [`TIMEOUT`].
     fn send(&self, loads: &[Arc<Loads>]) {
-        let requests = last_report(&self.caller, loads, Instant::now());
+        let requests = last_report(&self.caller.borrow(), loads, Instant::now());
         if requests.is_empty() {
             return;
         }

@@ -1,5 +1,6 @@
 //! One configured endpoint of the registry, and its current connection.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,11 +9,11 @@ use http::uri::Authority;
 use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Endpoint;
-use trimtab_tls::Credentials;
 
 use crate::connect_timeout::ConnectTimeout;
 use crate::registry::connector::Connector;
 use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
+use crate::tls::Credentials;
 
 /// The maximum number of requests that wait for a replica. After a much larger burst, the replica
 /// may close the connection.
@@ -85,6 +86,15 @@ impl Replica {
     /// The endpoint as `host:port`.
     pub(super) fn endpoint(&self) -> &str {
         self.connector.authority.as_str()
+    }
+
+    /// Whether the endpoint is `localhost` or a loopback address.
+    pub(super) fn is_loopback(&self) -> bool {
+        let authority = &self.connector.authority;
+        match authority.as_str().parse::<SocketAddr>() {
+            Ok(address) => address.ip().is_loopback(),
+            Err(_) => authority.host().eq_ignore_ascii_case("localhost"),
+        }
     }
 
     /// The channel for new requests, with its generation.

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
 use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::v1 as wire;
-use trimtab_tls::Credentials;
 
 use crate::connect_timeout::ConnectTimeout;
 use crate::error::{AttemptError, AttemptErrors, Error};
@@ -21,6 +20,7 @@ use crate::registry::failed_attempt::{
 };
 use crate::registry::replica::Replica;
 use crate::registry::replica_channel::ReplicaChannel;
+use crate::tls::{self, Credentials};
 
 /// The endpoint of a replica that was started with default settings.
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7070";
@@ -179,12 +179,7 @@ impl Replicas {
     /// Refuses replicas, instances and callers with these identities from now on, and no others.
     pub fn set_revoked(&self, revoked: &wire::RevokedIdentities) {
         if let Some(credentials) = &self.inner.credentials {
-            let identities = revoked.identities.iter();
-            credentials.set_revoked(
-                identities
-                    .map(|identity| identity.as_str().into())
-                    .collect(),
-            );
+            tls::set_revoked(credentials, &revoked.identities);
         }
         *self.away_since() = None;
     }
@@ -194,6 +189,7 @@ impl Replicas {
     }
 
     /// Connects over TLS. The replicas must prove their identity.
+    #[cfg(feature = "_tls")]
     #[must_use]
     pub fn with_tls(self, credentials: &Credentials) -> Self {
         self.with_credentials(Some(credentials))
@@ -207,7 +203,7 @@ impl Replicas {
         replicas
     }
 
-    fn with_credentials(&self, credentials: Option<&Credentials>) -> Self {
+    pub(crate) fn with_credentials(&self, credentials: Option<&Credentials>) -> Self {
         let connect_timeout = Arc::clone(&self.inner.connect_timeout);
         let replicas = self.inner.replicas.iter();
         let replicas =
@@ -224,6 +220,11 @@ impl Replicas {
             }),
             on_retry: self.on_retry,
         }
+    }
+
+    /// Whether all replicas run on this machine.
+    pub(crate) fn are_on_loopback(&self) -> bool {
+        self.inner.replicas.iter().all(Replica::is_loopback)
     }
 
     /// The configured endpoints.

@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Instant;
 
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -29,7 +30,7 @@ struct FailedConnections {
 /// Runs until `stop`. There is no stream while no service is watched.
 pub(crate) async fn run(
     replicas: Replicas,
-    caller: Arc<CallerInfo>,
+    mut caller: watch::Receiver<Arc<CallerInfo>>,
     subscriptions: Arc<SharedSubscriptions>,
     stop: CancellationToken,
 ) {
@@ -44,8 +45,13 @@ pub(crate) async fn run(
             let position = connection.position;
             let endpoint = replicas.endpoint_at(position);
             let accepted = reconnect.accepted(Instant::now());
-            let mut protocol = subscriptions.read(|all| WatchProtocol::new(&caller, all, accepted));
-            let ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel).await;
+            let hello = Arc::clone(&caller.borrow_and_update());
+            let mut protocol = subscriptions.read(|all| WatchProtocol::new(&hello, all, accepted));
+            let ended = tokio::select! {
+                ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel) => ended,
+                // Only the first message of a stream names the release of the caller.
+                Ok(()) = caller.changed() => continue,
+            };
             failed.record(endpoint, ended.as_ref().err());
             subscriptions.set_untrusted(failed.untrusted(&replicas));
             let reason = ended.unwrap_or_else(|status| DisconnectReason::Broken(describe(&status)));

@@ -12,6 +12,8 @@ pub struct Clients {
     pub callers: Vec<Caller>,
     /// The registered instances, sorted by service and id.
     pub registrations: Vec<RegisteredInstance>,
+    /// The number of attempts to register that the registry has refused.
+    pub refused_registrations: u64,
     pub(crate) loads: BTreeMap<(String, String), ReportedLoad>,
     pub(crate) instance_errors: BTreeMap<(String, String), u64>,
 }
@@ -23,6 +25,8 @@ pub struct Caller {
     pub id: String,
     /// The name of the process.
     pub name: String,
+    /// The release that its calls count for: `SERVICE/GROUP`, `SERVICE`, or empty.
+    pub part_of: String,
     /// The zone. May be empty.
     pub zone: String,
     /// The watched services. Each has the newest revision that the caller has acknowledged; 0

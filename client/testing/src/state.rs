@@ -48,6 +48,7 @@ pub(crate) struct State {
     /// Instances that are asked to shut down.
     retiring: BTreeSet<(String, String)>,
     pub(crate) refusal: Option<String>,
+    refused_registrations: u64,
     pub(crate) keepalive_interval: Option<Duration>,
 }
 
@@ -144,6 +145,7 @@ impl State {
         let caller = Caller {
             id: hello.caller_id,
             name: hello.name,
+            part_of: hello.part_of,
             zone: hello.zone,
             services: BTreeMap::new(),
         };
@@ -245,6 +247,7 @@ impl State {
         request: wire::RegisterRequest,
     ) -> Result<wire::RegisterResponse, Status> {
         if let Some(reason) = &self.refusal {
+            self.refused_registrations += 1;
             return Err(Status::failed_precondition(reason.clone()));
         }
         let said = request.instance.unwrap_or_default();
@@ -392,6 +395,7 @@ impl State {
             })
         });
         Clients {
+            refused_registrations: self.refused_registrations,
             callers: self.callers.values().cloned().collect(),
             registrations: registrations.collect(),
             loads: self.loads.clone(),

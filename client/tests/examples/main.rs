@@ -8,33 +8,23 @@
 )]
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
-use bytes::Bytes;
-use http::{Request, Response};
-use http_body_util::Full;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpListener;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
-use trimtab_client::Client;
-use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::WAIT_TIMEOUT;
-use trimtab_tests::process::{Process, Signal, command};
+use trimtab_tests::process::{Process, Signal, example};
+
+#[path = "../../examples/mid_tier/storefront/tests.rs"]
+mod storefront;
 
 /// A running example. It is killed when this is dropped.
 struct Example(Process);
 
 impl Example {
-    fn run(name: &str, arguments: &[&str]) -> Example {
-        // Cargo builds tests in `target/*/deps` and examples in `target/*/examples`.
-        let test = std::env::current_exe().expect("a path");
-        let built = test.parent().and_then(|deps| deps.parent());
-        let example = built.expect("a target directory").join("examples");
-        let mut command = command(example.join(name));
-        command.args(arguments);
+    fn run(name: &str, group: &str, endpoints: &str) -> Example {
+        let mut command = example(name);
+        command
+            .env("TRIMTAB_ENDPOINTS", endpoints)
+            .env("TRIMTAB_GROUP", group);
         Example(Process::start_with_lines(name, command))
     }
 
@@ -74,35 +64,35 @@ impl Example {
 async fn a_caller_follows_a_switch_between_instances_that_come_and_go() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
-    let caller = Example::run("caller", &[&endpoints]);
-    let old = Example::run("instance", &["v1", &endpoints]);
-    old.says(&["serves v1 at 127.0.0.1:"]);
+    let caller = Example::run("caller", "", &endpoints);
+    let old = Example::run("instance", "v1", &endpoints);
+    old.says(&["INFO", "registered"]);
     caller.says(&["item", "from v1"]);
 
-    let new = Example::run("instance", &["v2", &endpoints]);
-    new.says(&["serves v2 at 127.0.0.1:"]);
+    let new = Example::run("instance", "v2", &endpoints);
+    new.says(&["INFO", "registered"]);
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
     let (operator, options) = (cluster.operator(), ChangeOptions::default());
     operator.shift(&[switch], &options).await.expect("switched");
     caller.says(&["item", "from v2"]);
 
     old.terminate();
-    old.says(&["every caller has confirmed: true"]);
+    old.says(&["drained"]);
     old.ends_well();
     caller.says(&["item", "from v2"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_waits_for_registry_at_start_and_ends_in_order_on_sigterm() {
+async fn instance_registers_when_the_registry_returns_and_ends_in_order_on_sigterm() {
     let mut cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
     cluster.stop(1).await;
-    let instance = Example::run("instance", &["v1", &endpoints]);
-    instance.says(&["listens at 127.0.0.1:"]);
+    let instance = Example::run("instance", "v1", &endpoints);
+    instance.says(&["listening"]);
     cluster.start_again(1).await;
-    instance.says(&["serves v1 at 127.0.0.1:"]);
+    instance.says(&["INFO", "registered"]);
     instance.terminate();
-    instance.says(&["every caller has confirmed: true"]);
+    instance.says(&["drained"]);
     instance.ends_well();
 }
 
@@ -110,64 +100,38 @@ async fn instance_waits_for_registry_at_start_and_ends_in_order_on_sigterm() {
 async fn a_server_that_stops_in_order_fails_no_call() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
-    let first = Example::run("graceful_shutdown", &["v1", &endpoints]);
-    first.says(&["serves v1 at 127.0.0.1:"]);
-    let caller = Example::run("caller", &[&endpoints]);
-    caller.says(&["slow item", "from v1"]);
-    let second = Example::run("graceful_shutdown", &["v1", &endpoints]);
-    second.says(&["serves v1"]);
+    let first = Example::run("instance", "v1", &endpoints);
+    first.says(&["INFO", "registered"]);
+    let caller = Example::run("caller", "", &endpoints);
+    caller.says(&["item", "from v1"]);
+    let second = Example::run("instance", "v1", &endpoints);
+    second.says(&["INFO", "registered"]);
     first.terminate();
     first.says(&["told to stop"]);
-    first.says(&["no caller sends anything new"]);
-    first.says(&["ended in order"]);
+    first.says(&["drained"]);
+    first.says(&["stopped"]);
     first.ends_well();
     // This reads all remaining lines of the caller.
     caller.fails_never();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_http_caller_finds_instances_that_speak_no_grpc() {
-    let cluster = Cluster::start(1).await;
-    let endpoints = cluster.endpoints();
-    let server = serve_http("hello").await;
-    let client = Client::new(&endpoints).expect("a client");
-    let registration = client.register("hello", "v1", &server);
-    let registration = registration.start().await.expect("registered");
-    let caller = Example::run("http_caller", &["hello", &endpoints]);
-    caller.says(&["hello from v1 at", &server]);
-    let other = serve_http("good day").await;
-    let next = client.register("hello", "v1", &other);
-    let next = next.start().await.expect("registered");
-    registration.drain(WAIT_TIMEOUT).await.expect("drained");
-    caller.says(&["good day from v1 at", &other]);
-    drop(next);
-}
-
-/// Starts an HTTP server that responds to each request with `says`. Returns its address.
-async fn serve_http(says: &'static str) -> String {
-    let listener = TcpListener::bind(unused_address()).await.expect("a port");
-    let address = listener.local_addr().expect("bound").to_string();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let service = service_fn(move |_: Request<hyper::body::Incoming>| async move {
-                Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(says))))
-            });
-            let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-            tokio::spawn(connection);
-        }
-    });
-    address
+async fn instance_without_a_group_does_not_start() {
+    let output = example("prices").output().expect("it runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success());
+    assert!(stderr.contains("set TRIMTAB_GROUP"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_move_to_the_canary_and_never_back() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
-    let old = Example::run("instance", &["v1", &endpoints]);
-    old.says(&["serves v1"]);
-    let new = Example::run("instance", &["v2", &endpoints]);
-    new.says(&["serves v2"]);
-    let users = Example::run("sticky_canary", &[&endpoints]);
+    let old = Example::run("instance", "v1", &endpoints);
+    old.says(&["INFO", "registered"]);
+    let new = Example::run("instance", "v2", &endpoints);
+    new.says(&["INFO", "registered"]);
+    let users = Example::run("sticky_canary", "", &endpoints);
     users.says(&["users on v1: 20, on v2: 0"]);
     let mut on_new = 0;
     for share in [3_000, 7_000, 10_000] {

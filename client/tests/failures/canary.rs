@@ -33,7 +33,7 @@ async fn failing_canary(instances: usize, fault: Fault) -> Scene {
     let cluster = Cluster::start(1).await;
     let old = Instance::registered(&cluster, "v1", 3).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
-    let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+    let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     for item_id in 0..BEFORE {
         get(&catalog, item_id).await.unwrap();
     }
@@ -49,7 +49,7 @@ async fn failing_canary(instances: usize, fault: Fault) -> Scene {
     let operator = cluster.operator();
     let shifted = operator.shift(&[shift], &ChangeOptions::default()).await;
     let revision = shifted.unwrap().revision;
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     eventually(
         "the use of the new weights",
         async || balancer.revision(),
@@ -106,7 +106,7 @@ async fn no_idempotent_call_fails_when_all_four_canary_instances_fail() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_instance_of_a_canary_keeps_its_share_when_it_fails() {
     let scene = failing_canary(1, Fault::Errs(Code::Internal)).await;
-    let balancer = scene.client.service("catalog").await.unwrap();
+    let balancer = scene.client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
     let mut failed = 0_i32;
     for item_id in 0..1_000 {

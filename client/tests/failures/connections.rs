@@ -24,7 +24,7 @@ async fn the_first_call_to_a_new_group_finds_a_connection() {
     let cluster = Cluster::start(1).await;
     let _old = Instance::registered(&cluster, "v1", 2).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
-    let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+    let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     get(&catalog, 1).await.unwrap();
     let new = Instance::registered(&cluster, "v2", 2).await;
     eventually(

@@ -45,7 +45,12 @@ async fn hedge_goes_to_another_instance_with_the_time_that_is_left() {
     const DELAY: Duration = Duration::from_secs(1);
     let (_cluster, instances, client) = one_stuck().await;
     let service = client.service("catalog").idempotent(true);
-    let service = service.timeout(TOTAL).hedge_after(DELAY).await.unwrap();
+    let service = service
+        .timeout(TOTAL)
+        .hedge_after(DELAY)
+        .connect()
+        .await
+        .unwrap();
     let took = until_stuck(&CatalogClient::new(service), &instances[0]).await;
     assert!(took >= DELAY, "{took:?}");
     let told = instances[1].time_left();
@@ -60,7 +65,7 @@ async fn attempt_timeout_ends_an_attempt_and_retries() {
     let (_cluster, instances, client) = one_stuck().await;
     let policy = RetryPolicy::default().attempt_timeout(Duration::from_millis(50));
     let service = client.service("catalog").idempotent(true).retry(policy);
-    let catalog = CatalogClient::new(service.await.unwrap());
+    let catalog = CatalogClient::new(service.connect().await.unwrap());
     let took = until_stuck(&catalog, &instances[0]).await;
     assert!(took >= Duration::from_millis(50), "{took:?}");
 }
@@ -72,7 +77,7 @@ async fn hedge_goes_to_an_instance_that_connects_later() {
     let client = Client::new(&cluster.endpoints()).unwrap();
     let service = client.service("catalog").idempotent(true);
     let service = service.hedge_after(Duration::from_millis(50));
-    let catalog = CatalogClient::new(service.await.unwrap());
+    let catalog = CatalogClient::new(service.connect().await.unwrap());
     get(&catalog, 1).await.unwrap();
     instances[1].fail(Fault::Dead);
     while instances[1].is_connected() {
@@ -96,7 +101,7 @@ async fn call_without_deadline_to_frozen_instance_ends() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 1).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
-    let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+    let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     get(&catalog, 1).await.unwrap();
     instances[0].fail(Fault::Frozen);
     let ended = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
@@ -116,7 +121,7 @@ async fn first_response_of_hedged_attempts_counts() {
     let service = service
         .timeout(WAIT_TIMEOUT)
         .hedge_after(Duration::from_millis(50));
-    let mut catalog = CatalogClient::new(service.await.unwrap());
+    let mut catalog = CatalogClient::new(service.connect().await.unwrap());
     let call = async move { catalog.get_item(GetItemRequest { item_id: 1 }).await };
     let call = tokio::spawn(call);
     let asked = async || -> Vec<u64> { instances.iter().map(Instance::calls).collect() };
@@ -138,7 +143,7 @@ async fn first_response_of_hedged_attempts_counts() {
 async fn call_that_is_not_idempotent_has_one_attempt_until_its_deadline() {
     let (_cluster, instances, client) = one_stuck().await;
     instances[1].fail(Fault::Stuck);
-    let mut catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+    let mut catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     let deadline = Deadline::after(Duration::from_millis(300));
     let mut request = Request::new(GetItemRequest { item_id: 1 });
     request.extensions_mut().insert(deadline);

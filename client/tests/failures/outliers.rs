@@ -45,7 +45,7 @@ async fn obey(cluster: &Cluster, policy: Policy) {
 
 /// A caller without retries, so that each failure is visible.
 async fn plain(client: &Client) -> Catalog {
-    CatalogClient::new(client.service("catalog").await.unwrap())
+    CatalogClient::new(client.service("catalog").connect().await.unwrap())
 }
 
 /// Makes calls until `instance` has received at least 5, and none of the last 500. Returns the
@@ -94,7 +94,7 @@ async fn is_left_out_when_it_hangs(call: impl AsyncFn(Catalog)) {
     };
     obey(&cluster, in_turn).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
     for item_id in 0..30 {
         get(&catalog, item_id).await.unwrap();
@@ -168,7 +168,7 @@ async fn recovered_instance_gets_calls_again() {
     };
     set(&cluster, brief).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
     instances[0].fail(Fault::Errs(Code::Unavailable));
     // The ejection is too short to be seen in the calls of a slow machine.

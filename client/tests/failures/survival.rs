@@ -22,12 +22,19 @@ const CALLERS: usize = 16;
 pub async fn retry_safe(client: &Client) -> Catalog {
     let service = client.service("catalog").idempotent(true).timeout(TIMEOUT);
     let service = service.hedge_after(Duration::from_secs(1));
-    CatalogClient::new(service.await.unwrap())
+    CatalogClient::new(service.connect().await.unwrap())
 }
 
 /// A caller with idempotent calls, and without time limits.
 async fn without_limits(client: &Client) -> Catalog {
-    CatalogClient::new(client.service("catalog").idempotent(true).await.unwrap())
+    CatalogClient::new(
+        client
+            .service("catalog")
+            .idempotent(true)
+            .connect()
+            .await
+            .unwrap(),
+    )
 }
 
 /// Makes calls while the instances `faulty` have a fault, and after they recovered. Panics if a
@@ -127,7 +134,7 @@ async fn no_call_fails_when_each_of_five_fails_in_turn() {
     // next fault.
     let attempt = Duration::from_millis(200);
     let service = client.service("catalog").idempotent(true).timeout(TIMEOUT);
-    let catalog = CatalogClient::new(service.hedge_after(attempt).await.unwrap());
+    let catalog = CatalogClient::new(service.hedge_after(attempt).connect().await.unwrap());
     let traffic = Traffic::start(&catalog, CALLERS);
     let faults = [
         Fault::Dead,

@@ -120,7 +120,7 @@ async fn calls_repeats_and_ejections_are_counted_by_group() {
     let instances = Instance::registered(&cluster, "v1", 2).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let service = client.service("catalog").idempotent(true);
-    let catalog = CatalogClient::new(service.await.unwrap());
+    let catalog = CatalogClient::new(service.connect().await.unwrap());
     for item_id in 0..100 {
         get(&catalog, item_id).await.unwrap();
     }
@@ -163,8 +163,8 @@ async fn calls_are_counted_by_instance_if_enabled() {
     let _instances = Instance::registered(&cluster, "v1", 2).await;
     for wanted in [false, true] {
         let client = Client::builder().instance_metrics(wanted);
-        let client = client.build(&cluster.endpoints()).unwrap();
-        let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+        let client = client.endpoints(&cluster.endpoints()).build().unwrap();
+        let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
         for item_id in 0..100 {
             get(&catalog, item_id).await.unwrap();
         }

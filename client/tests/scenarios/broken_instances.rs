@@ -232,7 +232,7 @@ async fn call_to_instance_that_breaks_the_protocol_ends_with_an_error() {
         let service = client
             .service("catalog")
             .timeout(Duration::from_millis(300));
-        let catalog = CatalogClient::new(service.await.unwrap());
+        let catalog = CatalogClient::new(service.connect().await.unwrap());
         let ended = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
         let status = ended.expect("the call ends").expect_err(name);
         assert_ne!(status.code(), Code::Ok, "{name}: {status}");
@@ -249,7 +249,7 @@ async fn idempotent_call_to_instance_that_breaks_the_protocol_is_answered_by_ano
         let (_registry, client) = client_of(&[&broken.address, &other.address()]).await;
         let service = client.service("catalog").idempotent(true);
         let service = service.hedge_after(Duration::from_millis(100));
-        let catalog = CatalogClient::new(service.await.unwrap());
+        let catalog = CatalogClient::new(service.connect().await.unwrap());
         while broken.requests() == 0 {
             let answer = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
             let answer = answer.expect("the call ends");
@@ -263,7 +263,7 @@ async fn request_that_the_instance_did_not_process_goes_to_another() {
     let leaving = BrokenInstance::start(go_away(0)).await;
     let other = Instance::start("v1", "other");
     let (_registry, client) = client_of(&[&leaving.address, &other.address()]).await;
-    let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+    let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     // These calls are not idempotent.
     while leaving.requests() < 3 {
         assert_eq!(get(&catalog, 1).await.unwrap().instance_id, "other");
@@ -285,7 +285,7 @@ async fn stream_that_was_not_sent_goes_to_another_instance() {
     let staying = listen(|_, stream| serve(stream, 100, stream_or_answer));
     let (leaving, staying) = (leaving.await, staying.await);
     let (_registry, client) = client_of(&[&leaving, &staying]).await;
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let is_grpc = |response: &Response<_>| response.headers().contains_key("content-type");
     let _unfinished = loop {
         let response = post(&balancer, "/", Body::empty()).await.unwrap();
@@ -305,7 +305,7 @@ async fn stream_that_was_not_sent_goes_to_another_instance() {
 async fn long_streams_leave_ordinary_calls_free_streams() {
     let instance = listen(|_, stream| serve(stream, 10, stream_or_answer)).await;
     let (_registry, client) = client_of(&[&instance]).await;
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let mut streams = Vec::new();
     for _ in 0..25 {
         streams.push(post(&balancer, "/stream", Body::empty()).await.unwrap());
@@ -317,14 +317,14 @@ async fn long_streams_leave_ordinary_calls_free_streams() {
 async fn call_without_free_stream_fails_when_none_is_freed_in_time() {
     let instance = listen(|_, stream| serve(stream, 1, stream_or_answer)).await;
     let (_registry, client) = client_of(&[&instance]).await;
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     // One stream on each of the 8 connections that the client may open.
     let mut streams = Vec::new();
     for _ in 0..8 {
         streams.push(post(&balancer, "/stream", Body::empty()).await.unwrap());
     }
     let service = client.service("catalog").timeout(Duration::from_secs(2));
-    let failed = post(&service.await.unwrap(), "/", Body::empty()).await;
+    let failed = post(&service.connect().await.unwrap(), "/", Body::empty()).await;
     let status = failed.unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded);
     assert!(status.message().contains("free stream"), "{status}");
@@ -339,7 +339,7 @@ async fn call_without_free_stream_fails_when_none_is_freed_in_time() {
 async fn quiet_call_sends_no_pings() {
     let quiet = BrokenInstance::start(vec![]).await;
     let (_registry, client) = client_of(&[&quiet.address]).await;
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let call = tokio::spawn(async move { post(&balancer, "/", Body::empty()).await });
     let connections = async || quiet.counts.connections.load(Ordering::SeqCst);
     eventually(
@@ -375,7 +375,7 @@ async fn call_to_instance_that_hangs_ends_after_the_instance_was_removed() {
         }
     });
     let (registry, client) = client_of(&[&instance.await]).await;
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let call = tokio::spawn(async move { post(&balancer, "/", Body::empty()).await });
     received.recv().await.unwrap();
     let empty = FakeService::new("catalog").weight("v1", 10_000);
@@ -400,7 +400,7 @@ async fn slow_call_to_server_that_no_longer_listens_is_answered() {
         serve(stream, 100, slow).await;
     });
     let (_registry, client) = client_of(&[&address]).await;
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     post(&balancer, "/", Body::empty()).await.unwrap();
 }
 
@@ -414,7 +414,7 @@ async fn response_ends_at_the_deadline_though_more_of_it_is_there() {
     .concat();
     let instance = BrokenInstance::start(endless).await;
     let (_registry, client) = client_of(&[&instance.address]).await;
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let mut request = Request::post("/").body(Body::empty()).unwrap();
     let deadline = Deadline::after(Duration::from_millis(300));
     request.extensions_mut().insert(deadline);
@@ -434,7 +434,7 @@ async fn registry_with_unreadable_error_details_is_asked_again() {
     for (name, response) in broken_responses().into_iter().rev().take(2) {
         let registry = BrokenInstance::start(response).await;
         let client = Client::new(&registry.address).unwrap();
-        let _balancer = client.service("catalog").build_lazy().unwrap();
+        let _balancer = client.service("catalog").connect_lazy().unwrap();
         eventually(name, async || registry.requests(), |requests| *requests > 2).await;
     }
 }

@@ -51,7 +51,7 @@ async fn first_calls_wait_for_the_group_with_weight_to_connect() {
             .state
             .publish(view(10, &[("v1", 10_000)], &groups, all));
         let client = Client::new(&registry.endpoint()).unwrap();
-        let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+        let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
         assert_eq!(count(&catalog, 5).await, counted([("v1", 5)]));
     }
 }
@@ -66,7 +66,7 @@ async fn interrupted_call_fails_unless_it_is_idempotent() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], only));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
 
     let broken = tokio::spawn({
@@ -106,7 +106,12 @@ async fn only_idempotent_calls_are_retried_after_unavailable() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").idempotent(true).await.unwrap();
+    let balancer = client
+        .service("catalog")
+        .idempotent(true)
+        .connect()
+        .await
+        .unwrap();
     until("both connections", || {
         let instances = &balancer.explain().groups[0].instances;
         let mut states = instances.iter().map(|instance| instance.connection);
@@ -117,7 +122,7 @@ async fn only_idempotent_calls_are_retried_after_unavailable() {
     assert_eq!(count(&safe, 50).await, counted([("v1", 50)]));
     // A new client, because the first one may have ejected the failing instance.
     let client = Client::new(&registry.endpoint()).unwrap();
-    let unsafe_calls = CatalogClient::new(client.service("catalog").await.unwrap());
+    let unsafe_calls = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     let mut refused = 0;
     for item_id in 0..50 {
         refused += u32::from(get(&unsafe_calls, item_id).await.is_err());
@@ -139,7 +144,14 @@ async fn share_of_a_dead_group_goes_to_the_others_and_comes_back() {
         .state
         .publish(view(10, &[("v1", 5_000), ("v2", 5_000)], &groups, all));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let catalog = CatalogClient::new(client.service("catalog").idempotent(true).await.unwrap());
+    let catalog = CatalogClient::new(
+        client
+            .service("catalog")
+            .idempotent(true)
+            .connect()
+            .await
+            .unwrap(),
+    );
     let counts = count(&catalog, 100).await;
     assert!((48..=52).contains(&counts["v1"]), "{counts:?}");
 
@@ -169,7 +181,7 @@ async fn draining_instance_gets_no_new_calls_and_finishes_its_own() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
     count(&catalog, 20).await;
 
@@ -213,7 +225,7 @@ async fn call_to_service_without_instances_fails_or_waits_for_ready() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], Vec::new()));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let hasty = client.service("catalog").build_picker().await.unwrap();
+    let hasty = client.service("catalog").connect_picker().await.unwrap();
     let error = hasty.pick().await.unwrap_err();
     assert!(
         matches!(&error, Error::NoInstance { known: 0, .. }),
@@ -223,7 +235,7 @@ async fn call_to_service_without_instances_fails_or_waits_for_ready() {
     let patient = client
         .service("catalog")
         .wait_for_ready(true)
-        .build_picker()
+        .connect_picker()
         .await
         .unwrap();
     let waiting = tokio::spawn(async move { patient.pick().await.map(|p| p.address().to_owned()) });
@@ -242,7 +254,11 @@ async fn call_that_waits_for_an_instance_ends_with_its_deadline() {
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], Vec::new()));
     let client = Client::new(&registry.endpoint()).unwrap();
     let service = client.service("catalog").wait_for_ready(true);
-    let balancer = service.timeout(Duration::from_millis(50)).await.unwrap();
+    let balancer = service
+        .timeout(Duration::from_millis(50))
+        .connect()
+        .await
+        .unwrap();
     let status = get(&CatalogClient::new(balancer), 1).await.unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status}");
     assert!(status.message().contains("0 known"), "{status}");
@@ -253,7 +269,7 @@ async fn call_without_routes_fails_after_some_seconds_without_registry() {
     let mut registry = Registry::start();
     registry.kill();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").build_lazy().unwrap();
+    let balancer = client.service("catalog").connect_lazy().unwrap();
     tokio::time::pause();
     let status = get(&CatalogClient::new(balancer), 1).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
@@ -268,7 +284,7 @@ async fn call_to_unreachable_instance_fails_with_its_address() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let status = get(&CatalogClient::new(balancer), 1).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     assert!(status.message().contains(&v1[0].address()), "{status}");
@@ -290,7 +306,7 @@ async fn loads_are_reported_by_group() {
         .state
         .publish(view(10, &[("v1", 7_500), ("v2", 2_500)], &groups, all));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+    let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     for item_id in 0..100 {
         let _ = get(&catalog, item_id).await;
     }
@@ -321,7 +337,7 @@ async fn picker_avoids_an_endpoint_reported_as_unreachable() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let picker = client.service("catalog").build_picker().await.unwrap();
+    let picker = client.service("catalog").connect_picker().await.unwrap();
     let found = picked_at(&picker, "v1-0").await;
     v1[0].kill();
     found.unreachable();

@@ -2,10 +2,8 @@
 //! cached on disk.
 
 use std::fs;
-use std::future::IntoFuture;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -14,11 +12,12 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
 use trimtab_tests::instance::Instance;
 
 use crate::registry::Registry;
+use crate::watching::connect_in_paused_time;
 use crate::watching::{call, plain};
 
 fn caching(dir: &Path, registry: &Registry) -> Client {
     let client = Client::builder().cache_dir(dir.join("views"));
-    client.build(&registry.endpoint()).unwrap()
+    client.endpoints(&registry.endpoint()).build().unwrap()
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -41,7 +40,7 @@ async fn earlier_life(dir: &Path, instances: &[Instance]) -> Registry {
     registry.state.cluster.store(7, Ordering::SeqCst);
     registry.state.publish(plain(10, instances));
     let client = caching(dir, &registry);
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     assert_eq!(balancer.source(), Some(ViewSource::Registry));
     until("the view on disk", || is_kept(dir)).await;
     registry.kill();
@@ -61,9 +60,8 @@ async fn calls_succeed_from_the_disk_until_the_registry_is_back() {
     v1[0].kill();
 
     let client = caching(dir.path(), &registry);
-    // The client uses the cached view long before its startup timeout.
     let service = client.service("catalog").idempotent(true);
-    let starting = service.startup_timeout(10 * WAIT_TIMEOUT).into_future();
+    let starting = service.connect();
     let balancer = timeout(WAIT_TIMEOUT, starting).await.unwrap().unwrap();
     assert!(is(&balancer, 10, ViewSource::Disk), "{balancer:?}");
     for _ in 0..100 {
@@ -85,17 +83,14 @@ async fn calls_succeed_from_the_disk_until_the_registry_is_back() {
 }
 
 #[tokio::test]
-async fn start_with_a_short_timeout_uses_the_cache() {
+async fn first_call_of_a_lazy_balancer_uses_the_cache() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
     let registry = earlier_life(dir.path(), &v1).await;
-    for wait in [Duration::ZERO, Duration::from_millis(30)] {
-        let client = caching(dir.path(), &registry);
-        let service = client.service("catalog").startup_timeout(wait);
-        let balancer = service.await.unwrap();
-        call(&balancer).await;
-        assert_eq!(balancer.source(), Some(ViewSource::Disk));
-    }
+    let client = caching(dir.path(), &registry);
+    let balancer = client.service("catalog").connect_lazy().unwrap();
+    call(&balancer).await;
+    assert_eq!(balancer.source(), Some(ViewSource::Disk));
 }
 
 #[tokio::test]
@@ -106,7 +101,7 @@ async fn view_of_the_registry_replaces_the_cached_one() {
     registry.restart();
     registry.state.publish(plain(12, &v1));
     let client = caching(dir.path(), &registry);
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     assert!(is(&balancer, 12, ViewSource::Registry), "{balancer:?}");
 
     // When a service is removed, the client deletes its cached view.
@@ -115,7 +110,7 @@ async fn view_of_the_registry_replaces_the_cached_one() {
     registry.kill();
     let client = caching(dir.path(), &registry);
     let service = client.service("catalog");
-    let nothing = service.startup_timeout(Duration::from_millis(100)).await;
+    let nothing = connect_in_paused_time(service).await;
     assert!(
         matches!(nothing, Err(Error::Deadline { .. })),
         "{nothing:?}"
@@ -128,7 +123,7 @@ async fn lagging_replica_does_not_replace_a_newer_cached_view() {
     let v1 = Instance::start_group("v1", 1);
     let mut registry = earlier_life(dir.path(), &v1).await;
     let client = caching(dir.path(), &registry);
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     registry.state.publish(plain(9, &v1));
     registry.restart();
     until("a subscription at the lagging replica", || {
@@ -151,7 +146,7 @@ async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
     let v1 = Instance::start_group("v1", 1);
     let mut registry = earlier_life(dir.path(), &v1).await;
     let client = caching(dir.path(), &registry);
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     assert!(is(&balancer, 10, ViewSource::Disk));
 
     registry.state.cluster.store(8, Ordering::SeqCst);
@@ -179,7 +174,7 @@ async fn cached_view_of_a_replaced_cluster_is_removed() {
     registry.state.cluster.store(8, Ordering::SeqCst);
     registry.restart();
     let client = caching(dir.path(), &registry);
-    let _balancer = client.service("catalog").await.unwrap();
+    let _balancer = client.service("catalog").connect().await.unwrap();
     until("only the view of the new cluster", || {
         !old.exists() && is_kept(dir.path())
     })
@@ -200,7 +195,7 @@ async fn damaged_cache_file_fails_no_start() {
         fs::write(&path, bytes).unwrap();
         let client = caching(dir.path(), &registry);
         let service = client.service("catalog");
-        let nothing = service.startup_timeout(Duration::from_millis(50)).await;
+        let nothing = connect_in_paused_time(service).await;
         assert!(
             matches!(nothing, Err(Error::Deadline { .. })),
             "{nothing:?}"
@@ -209,7 +204,7 @@ async fn damaged_cache_file_fails_no_start() {
     // The client uses the view of the registry, and replaces the damaged file.
     registry.restart();
     let client = caching(dir.path(), &registry);
-    client.service("catalog").await.unwrap();
+    client.service("catalog").connect().await.unwrap();
     until("a valid cache file", || {
         fs::read(&path).unwrap().len() == whole.len()
     })
@@ -225,7 +220,7 @@ async fn cache_of_another_registry_is_neither_used_nor_removed() {
     elsewhere.kill();
     let client = caching(dir.path(), &elsewhere);
     let service = client.service("catalog");
-    let nothing = service.startup_timeout(Duration::from_millis(700)).await;
+    let nothing = connect_in_paused_time(service).await;
     assert!(
         matches!(nothing, Err(Error::Deadline { .. })),
         "{nothing:?}"
@@ -234,7 +229,7 @@ async fn cache_of_another_registry_is_neither_used_nor_removed() {
     elsewhere.state.cluster.store(8, Ordering::SeqCst);
     elsewhere.state.publish(plain(3, &v1));
     elsewhere.restart();
-    let _balancer = client.service("catalog").await.unwrap();
+    let _balancer = client.service("catalog").connect().await.unwrap();
     until("the views of both", || files(dir.path()).len() == 2).await;
     assert!(kept.exists());
 }
@@ -251,7 +246,7 @@ async fn unwritable_cache_directory_fails_no_call() {
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(10, &v1));
     let client = caching(dir.path(), &registry);
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     call(&balancer).await;
     registry.state.publish(plain(11, &v1));
     until("the next view", || balancer.revision() == 11).await;

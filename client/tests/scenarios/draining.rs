@@ -32,7 +32,7 @@ async fn no_call_fails_when_instances_leave_in_order() {
     let mut callers = Vec::new();
     for _ in 0..4 {
         let client = Client::new(&registry.endpoint()).unwrap();
-        let balancer = client.service("catalog").await.unwrap();
+        let balancer = client.service("catalog").connect().await.unwrap();
         for _ in 0..4 {
             let mut catalog = CatalogClient::new(balancer.clone());
             let stop = Arc::clone(&stop);
@@ -83,8 +83,12 @@ async fn drain_names_a_hanging_caller_and_ends_at_its_timeout() {
             .build()
             .unwrap();
         runtime.block_on(async {
-            let client = Client::builder().name("hangs").build(&endpoint).unwrap();
-            let balancer = client.service("catalog").await.unwrap();
+            let client = Client::builder()
+                .name("hangs")
+                .endpoints(&endpoint)
+                .build()
+                .unwrap();
+            let balancer = client.service("catalog").connect().await.unwrap();
             call(&balancer).await;
             while !told_to_hang.load(Ordering::SeqCst) {
                 tokio::time::sleep(Duration::from_millis(1)).await;

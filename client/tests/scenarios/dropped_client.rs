@@ -39,10 +39,15 @@ async fn dropped_client_leaves_no_task_and_no_stream() {
     assert_eq!(tasks(), 0);
     for round in 0..3 {
         let client = Client::builder().cache_dir(dir.path());
-        let client = client.build(&registry.endpoint()).unwrap();
-        let balancer = client.service("catalog").idempotent(true).await.unwrap();
-        let picker = client.service("catalog").build_picker().await.unwrap();
-        let absent = client.service("nothing").allow_missing().await.unwrap();
+        let client = client.endpoints(&registry.endpoint()).build().unwrap();
+        let balancer = client
+            .service("catalog")
+            .idempotent(true)
+            .connect()
+            .await
+            .unwrap();
+        let picker = client.service("catalog").connect_picker().await.unwrap();
+        let absent = client.service("nothing").connect_lazy().unwrap();
         let registration = client.register("other", "v1", "127.0.0.1:1");
         let registration = registration.start().await.unwrap();
         for _ in 0..20 {
@@ -68,7 +73,7 @@ async fn dropped_client_leaves_no_task_and_no_stream() {
 #[tokio::test]
 async fn dropped_client_leaves_no_task_when_the_registry_is_away() {
     let client = Client::new(&unused_address().to_string()).unwrap();
-    let balancer = client.service("catalog").build_lazy().unwrap();
+    let balancer = client.service("catalog").connect_lazy().unwrap();
     let registering = client.register("catalog", "v1", "127.0.0.1:1").start();
     let registering = tokio::spawn(registering);
     until("attempts to connect", || tasks() > 3).await;
@@ -88,7 +93,7 @@ async fn dropped_client_closes_its_connections() {
     let instance = FakeInstance::new("a", "v1", &address);
     registry.publish(catalog.instance(instance)).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let (mut connection, _) = listener.accept().await.unwrap();
     drop((client, balancer));
     let mut bytes = Vec::new();

@@ -32,8 +32,8 @@ async fn callers_follow_and_acknowledge_published_views() {
         .publish(catalog(&[("v1", 10_000)], &[&v1, &v2]))
         .unwrap();
     let client = Client::builder().name("web-1").zone("a");
-    let client = client.build(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let client = client.endpoints(&registry.endpoint()).build().unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     for _ in 0..20 {
         call(&balancer).await;
     }
@@ -66,7 +66,7 @@ async fn callers_follow_and_acknowledge_published_views() {
     until("the drain in a view", || balancer.revision() > second).await;
     call(&balancer).await;
     registry.remove("catalog");
-    let error = client.service("nothing").await.unwrap_err();
+    let error = client.service("nothing").connect().await.unwrap_err();
     assert!(matches!(error, Error::NotFound(_)), "{error}");
 }
 
@@ -92,7 +92,7 @@ async fn calls_go_on_while_the_fake_registry_is_silent_or_stopped() {
         .publish(catalog(&[("v1", 10_000)], &[&v1]))
         .unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     registry.set_silent(true);
     let while_silent = registry.change("catalog", |service| service.set_weights(&[("v1", 10_000)]));
     let while_silent = while_silent.unwrap();
@@ -143,7 +143,7 @@ async fn instances_register_renew_lose_their_lease_and_leave() {
     registry.until("new keepalives", renewed).await.unwrap();
 
     // A caller watches the service, and confirms the drain.
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     registry
         .until("a caller", |clients| {
             clients.acknowledged("catalog") > Some(0)
@@ -183,10 +183,10 @@ async fn caller_follows_a_fake_registry_that_was_founded_anew() {
     }
     let client = || {
         let client = Client::builder().cache_dir(dir.path());
-        client.build(&registry.endpoint()).unwrap()
+        client.endpoints(&registry.endpoint()).build().unwrap()
     };
     let first = client();
-    let _catalog = first.service("catalog").await.unwrap();
+    let _catalog = first.service("catalog").connect().await.unwrap();
     until("the view on disk", || {
         std::fs::read_dir(dir.path()).unwrap().count() == 1
     })
@@ -194,7 +194,7 @@ async fn caller_follows_a_fake_registry_that_was_founded_anew() {
     drop((first, _catalog));
     let cold = client();
     registry.stop().await;
-    let balancer = cold.service("catalog").await.unwrap();
+    let balancer = cold.service("catalog").connect().await.unwrap();
     assert_eq!(balancer.revision(), 5);
     registry.found_anew();
     registry

@@ -9,15 +9,13 @@ use http_body::{Body, Frame};
 use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::client::legacy::Client as Http;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tower::{Layer, ServiceExt};
+use tower::ServiceExt;
 use trimtab_admin::change::Adjustment;
 use trimtab_client::Client;
-use trimtab_client::layer::ResolveLayer;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
@@ -69,7 +67,7 @@ impl Download {
     }
 }
 
-async fn until_in_flight(cluster: &Cluster, calls: u64) {
+pub async fn until_in_flight(cluster: &Cluster, calls: u64) {
     let operator = cluster.operator();
     let in_flight = async || {
         let status = operator.describe("catalog").await.unwrap();
@@ -79,13 +77,16 @@ async fn until_in_flight(cluster: &Cluster, calls: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn request_through_the_layer_is_in_flight_until_its_last_byte() {
+async fn http_request_is_in_flight_until_its_last_byte() {
     let download = Download::start(StatusCode::OK).await;
-    let mut http = Http::builder(TokioExecutor::new());
-    let http = http.http2_only(true).build_http::<Empty<Bytes>>();
-    let http = ResolveLayer::new(download.client.clone()).layer(http);
-    let request = Request::get("http://catalog.trimtab/").body(Empty::new());
-    // This drops the layer. The response alone must keep the reports running.
+    let http = download
+        .client
+        .http()
+        .http2_prior_knowledge()
+        .build_service()
+        .unwrap();
+    let request = Request::get("http://catalog.trimtab/").body(Empty::<Bytes>::new());
+    // This drops the client. The response alone must keep the reports running.
     let body = http.oneshot(request.unwrap()).await.unwrap().into_body();
     download.assert_in_flight_until_read(body).await;
 }
@@ -93,7 +94,7 @@ async fn request_through_the_layer_is_in_flight_until_its_last_byte() {
 #[tokio::test(flavor = "multi_thread")]
 async fn error_response_of_a_balancer_is_in_flight_until_its_last_byte() {
     let download = Download::start(StatusCode::INTERNAL_SERVER_ERROR).await;
-    let balancer = download.client.service("catalog").await.unwrap();
+    let balancer = download.client.service("catalog").connect().await.unwrap();
     let request = Request::new(tonic::body::Body::empty());
     let body = balancer.oneshot(request).await.unwrap().into_body();
     download.assert_in_flight_until_read(body).await;
@@ -102,7 +103,7 @@ async fn error_response_of_a_balancer_is_in_flight_until_its_last_byte() {
 #[tokio::test(flavor = "multi_thread")]
 async fn picked_endpoint_is_in_flight_after_its_picker_was_dropped() {
     let download = Download::start(StatusCode::OK).await;
-    let picker = download.client.service("catalog").build_picker();
+    let picker = download.client.service("catalog").connect_picker();
     let endpoint = picker.await.unwrap().pick().await.unwrap();
     until_in_flight(&download.cluster, 1).await;
     endpoint.success();
@@ -119,7 +120,7 @@ async fn pool_learns_that_its_endpoint_is_withdrawn_before_the_change_is_confirm
         cluster.register_at(1, "catalog", group, id, &address).await;
     }
     let client = Client::new(&cluster.endpoints()).unwrap();
-    let picker = client.service("catalog").build_picker().await.unwrap();
+    let picker = client.service("catalog").connect_picker().await.unwrap();
     let mut old = picker.pick().await.unwrap();
     old.established();
     cluster.shift("catalog", &[("v1", 10), ("v2", 9_990)]).await;

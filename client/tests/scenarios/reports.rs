@@ -5,17 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::{BodyExt, Empty};
-use hyper_util::client::legacy::Client as Http;
-use hyper_util::rt::TokioExecutor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::Code;
-use tower::{BoxError, Layer, ServiceExt};
+use tower::{BoxError, ServiceExt};
 use trimtab_client::explain::ConnectionState;
-use trimtab_client::layer::ResolveLayer;
 use trimtab_client::{BalancerBuilder, Client};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService, InstanceStatus, ReportedLoad};
@@ -54,7 +51,12 @@ impl Releases {
     }
 
     async fn catalog(&self, configure: fn(BalancerBuilder) -> BalancerBuilder) -> Catalog {
-        CatalogClient::new(configure(self.client.service("catalog")).await.unwrap())
+        CatalogClient::new(
+            configure(self.client.service("catalog"))
+                .connect()
+                .await
+                .unwrap(),
+        )
     }
 }
 
@@ -90,7 +92,7 @@ async fn raw_server(response: Option<&'static str>) -> String {
 }
 
 #[tokio::test]
-async fn layer_reports_each_kind_of_response() {
+async fn http_client_reports_each_kind_of_response() {
     for (response, errors, client_errors) in [
         (Some("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"), 0, 0),
         (Some("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok"), 1, 0),
@@ -106,9 +108,9 @@ async fn layer_reports_each_kind_of_response() {
         let catalog = FakeService::new("catalog").weight("v1", 10_000);
         registry.publish(catalog.instance(instance)).unwrap();
         let client = Client::new(&registry.endpoint()).unwrap();
-        let http = Http::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-        let http = ResolveLayer::new(client).layer(http);
-        let request = Request::get("http://catalog.trimtab/").body(Empty::new());
+        let http = client.http().build_service().unwrap();
+        // A GET without a response would be sent again.
+        let request = Request::post("http://catalog.trimtab/").body(Empty::<Bytes>::new());
         let get = async {
             let body = http.clone().oneshot(request?).await?.into_body();
             Ok::<_, BoxError>(body.collect().await?)
@@ -146,6 +148,7 @@ async fn failed_attempt_counts_and_its_retry_in_another_group_does_not() {
         .client
         .service("catalog")
         .idempotent(true)
+        .connect()
         .await
         .unwrap();
     // Before that, a retry can go to v2 again.
@@ -229,7 +232,7 @@ async fn last_calls_are_reported_when_a_balancer_or_its_process_ends() {
     let address = instance.address();
     cluster.register_at(1, "catalog", "v1", "a", &address).await;
     let three_calls = async |client: &Client| {
-        let balancer = client.service("catalog").await.unwrap();
+        let balancer = client.service("catalog").connect().await.unwrap();
         for _ in 0..3 {
             call(&balancer).await;
         }

@@ -32,7 +32,7 @@ async fn instance_with_a_slow_handshake_gets_calls() {
         .instance(FakeInstance::new("a", "v1", proxy.address()));
     registry.publish(catalog).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+    let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     let answer = eventually("a call", async || get(&catalog, 1).await, Result::is_ok).await;
     assert_eq!(answer.unwrap().group, "v1");
 }
@@ -47,7 +47,7 @@ async fn call_waits_for_the_connection_to_an_instance_that_became_ready() {
         .instance(ready.clone().status(InstanceStatus::Starting));
     registry.publish(catalog).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").build_lazy().unwrap();
+    let balancer = client.service("catalog").connect_lazy().unwrap();
     until("the first view", || balancer.revision() > 0).await;
     until("a failed attempt to connect", || {
         balancer.explain().groups[0].instances[0].connection == Some(ConnectionState::Disconnected)
@@ -74,7 +74,7 @@ async fn call_waits_for_a_retry_if_the_instance_became_ready_during_the_first_at
         .instance(ready.clone().status(InstanceStatus::Starting));
     registry.publish(catalog).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").build_lazy().unwrap();
+    let balancer = client.service("catalog").connect_lazy().unwrap();
     let (first_attempt, _) = silent.accept().await.unwrap();
     until("the first view", || balancer.revision() > 0).await;
 
@@ -94,7 +94,7 @@ async fn replica_with_a_slow_handshake_gets_watches_and_keepalives() {
     cluster.register(1, "catalog", "v1", "a").await;
     let proxy = slow(&cluster.endpoints(), 2_200);
     let [caller, instance] = [(); 2].map(|()| Client::new(&proxy.address()).unwrap());
-    let watch = async || caller.service("catalog").await.map(drop);
+    let watch = async || caller.service("catalog").connect().await.map(drop);
     let registration = instance.register("cart", "v1", "127.0.0.1:1").start();
     let (_, registered) = tokio::join!(eventually("a view", watch, Result::is_ok), registration);
     let _registration = registered.unwrap();

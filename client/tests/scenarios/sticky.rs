@@ -43,7 +43,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     let half = [("v1", 5_000), ("v2", 5_000)];
     registry.publish(catalog(&half, &[&v1, &v2])).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     let keys: Vec<StickyKey> = (0..40)
         .map(|n| StickyKey::new(format!("user-{n}")))
         .collect();
@@ -66,7 +66,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
         .unwrap();
     let bucket = bucket_of_call(asked).unwrap();
     assert_eq!(ask(&balancer, &bucket).await, groups[&7]);
-    let picker = client.service("catalog").build_picker().await.unwrap();
+    let picker = client.service("catalog").connect_picker().await.unwrap();
     let picked = picker.pick_for_key(&keys[7]).await.unwrap();
     assert_eq!(
         (picked.group(), picked.bucket()),
@@ -110,7 +110,7 @@ async fn explain_names_why_an_instance_gets_no_calls() {
     assert!(service.set_status("s", InstanceStatus::Suspect));
     registry.publish(service).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     drop(gone);
     let verdict = |group: usize, id: &str| {
         let explanation = balancer.explain();

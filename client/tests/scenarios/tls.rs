@@ -1,5 +1,6 @@
 //! Calls over TLS: the identities of instances and callers, and certificates that change.
 
+use std::future::pending;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, transport};
 use trimtab_client::incoming::Caller;
-use trimtab_client::{Client, Error};
+use trimtab_client::{Client, Error, InstanceBuilder};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
@@ -57,11 +58,20 @@ impl Catalog for Service {
 impl SecureInstance {
     /// Starts an instance with the certificate of `client`.
     fn start(client: &Client, address: &str) -> Self {
+        Self::start_with(client.instance("catalog"), address)
+    }
+
+    /// The instance does not register, so that a test can keep a registration after its end.
+    fn start_with(instance: InstanceBuilder, address: &str) -> Self {
         let calls = Arc::new(AtomicU64::new(0));
         let service = CatalogServer::new(Service(Arc::clone(&calls)));
-        let server = Server::start(address, |incoming| {
+        let instance = instance.register(false).tls(true).shutdown_on(pending());
+        let server = Server::with_listener(address, |listener| {
             let server = transport::Server::builder().add_service(service);
-            server.serve_with_incoming(client.incoming(incoming))
+            instance
+                .listener(listener)
+                .unwrap()
+                .serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop))
         });
         Self { server, calls }
     }
@@ -71,9 +81,9 @@ impl SecureInstance {
     }
 }
 
-fn client(cluster: &Cluster, role: &str) -> Client {
+pub fn client(cluster: &Cluster, role: &str) -> Client {
     let client = Client::builder().tls_dir(cluster.certificates().of(role));
-    client.build(&cluster.endpoints()).unwrap()
+    client.endpoints(&cluster.endpoints()).build().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,8 +93,12 @@ async fn only_the_identity_that_registered_gets_calls() {
         ["service/catalog", "service/thief", "service/cart"].map(|role| client(&cluster, role));
     let mut instance = SecureInstance::start(&catalog, &unused_address().to_string());
     let address = instance.server.address();
-    let _registration = catalog.register("catalog", "v1", &address).start().await;
-    let calls = CatalogClient::new(cart.service("catalog").await.unwrap());
+    let _registration = catalog
+        .register("catalog", "v1", &address)
+        .tls(true)
+        .start()
+        .await;
+    let calls = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
     let answer = get(&calls, 1).await.unwrap();
     assert_eq!(answer.title, "spiffe://trimtab/service/cart");
 
@@ -117,7 +131,7 @@ async fn caller_without_certificate_is_told_what_to_set() {
     let certificates = Certificates::default();
     let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
     let instance = SecureInstance::start(
-        &owner.build("127.0.0.1:1").unwrap(),
+        &owner.endpoints("127.0.0.1:1").build().unwrap(),
         &unused_address().to_string(),
     );
     let listed = wire::Instance {
@@ -132,7 +146,7 @@ async fn caller_without_certificate_is_told_what_to_set() {
     let view = view(10, &[("v1", 10_000)], &[("v1", Active)], vec![listed]);
     registry.state.publish(view);
     let client = Client::new(&registry.endpoint()).unwrap();
-    let calls = CatalogClient::new(client.service("catalog").await.unwrap());
+    let calls = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     let failed = get(&calls, 1).await.unwrap_err();
     assert!(failed.message().contains("set TRIMTAB_TLS"), "{failed}");
 }
@@ -156,11 +170,13 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
     let [_, catalog, cart] = roles.map(|role| client(&cluster, role));
     let start = async || {
         let instance = SecureInstance::start(&catalog, &unused_address().to_string());
-        let registration = catalog.register("catalog", "v1", instance.server.address());
+        let registration = catalog
+            .register("catalog", "v1", instance.server.address())
+            .tls(true);
         (instance, registration.start().await.unwrap())
     };
     let first = start().await;
-    let calls = CatalogClient::new(cart.service("catalog").await.unwrap());
+    let calls = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
     let traffic = Traffic::start(&calls, 4);
 
     let both = [before, &after];
@@ -218,7 +234,7 @@ async fn service_with_its_own_ca_proves_its_host_name() {
     );
     tokio::spawn(async move {
         let options = AcceptOptions {
-            protocol: "h2",
+            protocols: &["h2"],
             allow_anonymous: true,
             allow_plain_text: false,
         };
@@ -238,14 +254,14 @@ async fn service_with_its_own_ca_proves_its_host_name() {
     let client = Client::new(&registry.endpoint()).unwrap();
     let ca = own.of("service/catalog").join("ca.crt");
     let service = |name| client.service("catalog").tls_ca(&ca, name);
-    let calls = CatalogClient::new(service("localhost").await.unwrap());
+    let calls = CatalogClient::new(service("localhost").connect().await.unwrap());
     get(&calls, 1).await.unwrap();
 
-    let calls = CatalogClient::new(service("catalog.corp").await.unwrap());
+    let calls = CatalogClient::new(service("catalog.corp").connect().await.unwrap());
     let failed = get(&calls, 1).await.unwrap_err();
     assert!(failed.message().contains("catalog.corp"), "{failed}");
     let missing = client.service("catalog").tls_ca("/none.pem", "localhost");
-    let refused = missing.await.unwrap_err();
+    let refused = missing.connect().await.unwrap_err();
     assert!(refused.to_string().contains("/none.pem"), "{refused}");
 }
 
@@ -259,10 +275,10 @@ async fn instance_without_tls_gets_no_calls_if_it_must_prove_an_identity() {
     let strict = cart
         .service("catalog")
         .identity("spiffe://trimtab/service/catalog");
-    let calls = CatalogClient::new(strict.await.unwrap());
+    let calls = CatalogClient::new(strict.connect().await.unwrap());
     get(&calls, 1).await.unwrap_err();
     assert_eq!(instance.calls(), 0);
-    let calls = CatalogClient::new(cart.service("catalog").await.unwrap());
+    let calls = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
     get(&calls, 1).await.unwrap();
 }
 
@@ -272,7 +288,9 @@ async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
     let cluster = Cluster::start_secure(1).await;
     let catalog = client(&cluster, "service/catalog");
     let instance = SecureInstance::start(&catalog, &unused_address().to_string());
-    let registration = catalog.register("catalog", "v1", instance.server.address());
+    let registration = catalog
+        .register("catalog", "v1", instance.server.address())
+        .tls(true);
     let registration = registration.ttl(Duration::from_secs(3)).start();
     let _registration = registration.await.unwrap();
     let cart = cluster.certificates().of("service/cart");
@@ -301,16 +319,11 @@ async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
 async fn instance_accepts_only_the_callers_that_it_allows() {
     let certificates = Certificates::default();
     let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
-    let owner = owner.build("127.0.0.1:1").unwrap();
-    let calls = Arc::new(AtomicU64::new(0));
-    let service = CatalogServer::new(Service(Arc::clone(&calls)));
-    let server = Server::start(&unused_address().to_string(), |incoming| {
-        let incoming = owner.incoming(incoming);
-        let incoming = incoming.allow(|caller| caller == "spiffe://trimtab/service/cart");
-        let server = transport::Server::builder().add_service(service);
-        server.serve_with_incoming(incoming)
-    });
-    let instance = SecureInstance { server, calls };
+    let owner = owner.endpoints("127.0.0.1:1").build().unwrap();
+    let only_cart = owner
+        .instance("catalog")
+        .allow(|caller| caller == "spiffe://trimtab/service/cart");
+    let instance = SecureInstance::start_with(only_cart, &unused_address().to_string());
     assert!(accepts(&instance, &certificates.of("service/cart")).await);
     assert!(!accepts(&instance, &certificates.of("reader")).await);
 }
@@ -320,7 +333,7 @@ async fn idle_connections_end_when_there_are_many() {
     let certificates = Certificates::default();
     let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
     let instance = SecureInstance::start(
-        &owner.build("127.0.0.1:1").unwrap(),
+        &owner.endpoints("127.0.0.1:1").build().unwrap(),
         &unused_address().to_string(),
     );
     let mut idle = Vec::new();

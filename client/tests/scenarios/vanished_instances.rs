@@ -20,7 +20,12 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
     let mut v1 = Instance::start_group("v1", 5);
     registry.state.publish(plain(10, &v1));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").idempotent(true).await.unwrap();
+    let balancer = client
+        .service("catalog")
+        .idempotent(true)
+        .connect()
+        .await
+        .unwrap();
     all_called(&balancer, &v1).await;
 
     // The view lists one of five connected instances. That is less than half, so all five still
@@ -60,7 +65,7 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
         instance.kill();
     }
     let strict = client.service("catalog");
-    let strict = strict.await.unwrap();
+    let strict = strict.connect().await.unwrap();
     eventually_none(&strict).await;
 }
 
@@ -96,7 +101,7 @@ async fn vanished_service_is_called_while_its_instances_respond() {
     let v1 = Instance::start_group("v1", 4);
     registry.state.publish(plain(10, &v1));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     all_called(&balancer, &v1).await;
     registry.state.remove("catalog", 11);
     until("revision 11", || balancer.revision() == 11).await;
@@ -112,7 +117,7 @@ async fn drained_and_torn_down_instances_get_no_calls() {
     let v2 = Instance::start_group("v2", 4);
     registry.state.publish(plain(10, &v1));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     all_called(&balancer, &v1).await;
     // One view moves all calls to v2 and drops all instances of v1.
     let groups = [("v1", Standby), ("v2", Active)];
@@ -140,6 +145,6 @@ async fn drained_and_torn_down_instances_get_no_calls() {
         .publish(view(13, &[("v2", 10_000)], &[("v2", Active)], vec![]));
     until("revision 13", || balancer.revision() == 13).await;
     let strict = client.service("catalog");
-    eventually_none(&strict.await.unwrap()).await;
+    eventually_none(&strict.connect().await.unwrap()).await;
     assert_eq!(calls(&v2), before);
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use trimtab_client::{Balancer, Client, Error};
 use trimtab_proto::demo::v1::GetItemRequest;
@@ -33,14 +32,24 @@ pub async fn call(balancer: &Balancer) {
         .unwrap();
 }
 
+/// Connects without a registry, and skips the wait for it. The test must have only one thread.
+pub async fn connect_in_paused_time(
+    service: trimtab_client::BalancerBuilder,
+) -> Result<Balancer, Error> {
+    tokio::time::pause();
+    let connected = service.connect().await;
+    tokio::time::resume();
+    connected
+}
+
 #[tokio::test]
 async fn each_view_is_acknowledged_once_it_is_used() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(10, &v1));
     let client = Client::builder().name("web-1").caller_id("w1").zone("z1");
-    let client = client.build(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let client = client.endpoints(&registry.endpoint()).build().unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     until("the first ack", || registry.state.acks("catalog") == [10]).await;
     assert_eq!(balancer.revision(), 10);
     registry.state.publish(plain(11, &v1));
@@ -68,7 +77,7 @@ async fn watch_resumes_at_another_replica_with_its_revision() {
     first.state.publish(plain(10, &v1));
     let endpoints = format!("{},{}", first.endpoint(), second.endpoint());
     let client = Client::new(&endpoints).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     until("the first ack", || first.state.acks("catalog").len() == 1).await;
 
     let mut second = second;
@@ -100,7 +109,7 @@ async fn damaged_view_is_requested_again_on_a_new_stream() {
     registry.state.publish(plain(10, &v1));
     registry.state.damage.store(1, Ordering::SeqCst);
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     assert_eq!(balancer.revision(), 10);
     assert_eq!(registry.state.subscribes().len(), 2);
     // The client does not unsubscribe first. Otherwise the registry would not wait for this caller.
@@ -124,13 +133,21 @@ async fn watch_leaves_a_replica_without_quorum() {
     let endpoints = format!("{},{}", behind.endpoint(), ahead.endpoint());
     for _ in 0..4 {
         let client = Client::new(&endpoints).unwrap();
-        let balancer = client.service("catalog").await.unwrap();
+        let balancer = client.service("catalog").connect().await.unwrap();
         assert_eq!(balancer.revision(), 11);
     }
     // If no replica has a quorum, the client uses a view that may be stale.
     ahead.cut_off.store(true, Ordering::SeqCst);
     let client = Client::new(&endpoints).unwrap();
-    assert!(client.service("catalog").await.unwrap().revision() >= 10);
+    assert!(
+        client
+            .service("catalog")
+            .connect()
+            .await
+            .unwrap()
+            .revision()
+            >= 10
+    );
 }
 
 #[tokio::test]
@@ -139,7 +156,7 @@ async fn a_revision_never_goes_back() {
     let v1 = Instance::start_group("v1", 2);
     registry.state.publish(plain(10, &v1));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     registry.state.publish(plain(9, &v1[..1]));
     registry.state.publish(plain(11, &v1));
     until("the newer view", || balancer.revision() == 11).await;
@@ -153,7 +170,7 @@ async fn removed_service_has_no_instances() {
     let mut v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(10, &v1));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let balancer = client.service("catalog").await.unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
     until("the ack", || registry.state.acks("catalog").contains(&10)).await;
 
     // A lagging replica that does not know the service yet.
@@ -162,8 +179,8 @@ async fn removed_service_has_no_instances() {
     let mut registry = registry;
     let endpoints = format!("{},{}", registry.endpoint(), lagging.endpoint());
     let roaming = Client::new(&endpoints).unwrap();
-    let service = roaming.service("catalog").allow_missing();
-    let roaming_balancer = service.await.unwrap();
+    let roaming_balancer = roaming.service("catalog").connect_lazy().unwrap();
+    until("the first view", || roaming_balancer.revision() > 0).await;
     registry.state.publish(plain(11, &v1));
     registry.kill();
     if roaming_balancer.revision() >= 10 {
@@ -195,13 +212,13 @@ async fn an_unknown_service_is_not_found_unless_that_is_expected() {
     let registry = Registry::start();
     registry.state.remove("catalog", 7);
     let client = Client::new(&registry.endpoint()).unwrap();
-    let error = client.service("catalog").await.unwrap_err();
+    let error = client.service("catalog").connect().await.unwrap_err();
     assert!(
         matches!(&error, Error::NotFound(text) if text.contains("revision 7")),
         "{error}"
     );
-    let service = client.service("catalog").allow_missing();
-    let early = service.wait_for_ready(true).await.unwrap();
+    let service = client.service("catalog");
+    let early = service.wait_for_ready(true).connect_lazy().unwrap();
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(8, &v1));
     call(&early).await;
@@ -212,7 +229,7 @@ async fn invalid_service_name_is_refused_before_it_is_sent() {
     let registry = Registry::start();
     let client = Client::new(&registry.endpoint()).unwrap();
     for name in ["shop catalog", "", "-a", &"a".repeat(64)] {
-        let error = client.service(name).await.unwrap_err();
+        let error = client.service(name).connect().await.unwrap_err();
         assert!(matches!(error, Error::Invalid(_)), "{error}");
     }
     assert!(registry.state.subscribes().is_empty());
@@ -223,16 +240,13 @@ async fn unreachable_registry_is_named_when_the_start_times_out() {
     let mut registry = Registry::start();
     registry.kill();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let wait = Duration::from_millis(100);
-    let error = client
-        .service("catalog")
-        .startup_timeout(wait)
+    let error = connect_in_paused_time(client.service("catalog"))
         .await
         .unwrap_err();
     assert!(matches!(error, Error::Deadline { .. }), "{error}");
     assert!(error.to_string().contains(&registry.endpoint()), "{error}");
     let later = client.service("catalog").wait_for_ready(true);
-    let later = later.build_lazy().unwrap();
+    let later = later.connect_lazy().unwrap();
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(8, &v1));
     registry.restart();
@@ -245,8 +259,13 @@ async fn balancers_of_one_service_share_a_watch_until_the_last_is_dropped() {
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(10, &v1));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let one = client.service("catalog").await.unwrap();
-    let two = client.service("catalog").idempotent(true).await.unwrap();
+    let one = client.service("catalog").connect().await.unwrap();
+    let two = client
+        .service("catalog")
+        .idempotent(true)
+        .connect()
+        .await
+        .unwrap();
     call(&one).await;
     call(&two).await;
     assert_eq!(registry.state.subscribes().len(), 1);

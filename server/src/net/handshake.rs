@@ -23,9 +23,9 @@ pub(super) async fn handshake(
     audit: &Audit,
 ) -> Option<(ServerStream, ClientConnection)> {
     let options = AcceptOptions {
-        protocol: match port {
-            Port::Main | Port::Xds => "h2",
-            Port::Http | Port::Eureka { .. } => "http/1.1",
+        protocols: match port {
+            Port::Main | Port::Xds => &["h2"],
+            Port::Http | Port::Eureka { .. } => &["http/1.1"],
         },
         allow_anonymous: match port {
             Port::Main | Port::Eureka { .. } => false,

@@ -11,7 +11,7 @@ pub(super) async fn start_caller(endpoints: &str, service: &str) -> Traffic {
     let client = Client::new(endpoints).expect("valid");
     let known = eventually(
         "a replica that knows the service",
-        async || client.service(service).await.ok(),
+        async || client.service(service).connect().await.ok(),
         Option::is_some,
     );
     let balancer = known.await.expect("known");

@@ -25,7 +25,7 @@ use trimtab_tls::{Certificate, Credentials, Expected, Role, RoleMapping};
 const HOUR: Duration = Duration::from_secs(3_600);
 
 const STRICT: AcceptOptions = AcceptOptions {
-    protocol: "h2",
+    protocols: &["h2"],
     allow_anonymous: false,
     allow_plain_text: false,
 };

@@ -116,7 +116,11 @@ async fn connect(
             service = service.canary(*canary);
         }
         registry.publish(service).map_err(Error::other(failed))?;
-        let balancer = client.service(name).await.map_err(Error::other(failed))?;
+        let balancer = client
+            .service(name)
+            .connect()
+            .await
+            .map_err(Error::other(failed))?;
         Ok::<_, Error>(CatalogClient::new(balancer))
     };
     let balancers = [

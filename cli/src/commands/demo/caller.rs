@@ -62,7 +62,7 @@ pub(super) struct CallerArgs {
 pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut stdin = PipedLines::of_stdin();
     let client = global.client(&args.name)?;
-    let catalog = CatalogClient::new(client.service(&args.service).await?);
+    let catalog = CatalogClient::new(client.service(&args.service).connect().await?);
     let mut stopped = std::pin::pin!(asked_to_stop()?);
     let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
     let started = Instant::now();

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use trimtab_client::{Client, DRAIN_TIMEOUT};
+use trimtab_client::Client;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 
 use super::catalog::{Handling, Instance};
@@ -78,19 +78,23 @@ pub(super) struct ServerArgs {
 pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut stopped = std::pin::pin!(asked_to_stop()?);
     let mut stdin = PipedLines::of_stdin();
-    let client = (!args.no_register).then(|| global.client(&args.id));
-    let client = client.transpose()?;
-    let dependency = match &args.calls {
-        Some(service) => {
-            let caller = global.build_client(
-                Client::builder()
-                    .name(&args.id)
-                    .part_of(&args.service, &args.group),
-            )?;
-            Some(CatalogClient::new(caller.service(service).await?))
+
+    let mut client = Client::builder()
+        .name(&args.id)
+        .part_of(&args.service, &args.group);
+    if let Some(zone) = &args.zone {
+        client = client.zone(zone);
+    }
+    let client = (!args.no_register)
+        .then(|| global.build_client(client))
+        .transpose()?;
+    let dependency = match (&client, &args.calls) {
+        (Some(client), Some(service)) => {
+            Some(CatalogClient::new(client.service(service).connect_lazy()?))
         }
-        None => None,
+        _ => None,
     };
+
     let faults = watch::Sender::new(args.faults);
     let stopping = CancellationToken::new();
     let ids = match args.instances {
@@ -135,36 +139,32 @@ async fn serve(
     client: Client,
     stopping: CancellationToken,
 ) -> Result<(), CliError> {
-    let listener = TcpListener::bind(args.listen).await?;
-    let address = listener.local_addr()?.to_string();
-    let drained = CancellationToken::new();
-    let server = tokio::spawn(
-        Server::builder()
-            .accept_http1(true)
-            .add_routes(instance.into_routes())
-            .serve_with_incoming_shutdown(
-                client.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
-                drained.clone().cancelled_owned(),
-            ),
-    );
-    let mut registration = client.register(&args.service, &args.group, &address);
-    if let Some(zone) = &args.zone {
-        registration = registration.zone(zone);
-    }
-    let registration = registration.id(&args.id).start();
-    let Some(registration) = stopping.run_until_cancelled(registration).await else {
-        return Ok(());
-    };
-    let registration = registration?;
-    writeln!(io::stdout(), "{} is registered at {address}", args.id)?;
-    let torn_down = registration.shutdown_requested();
-    stopping.run_until_cancelled(torn_down).await;
-    registration.drain(DRAIN_TIMEOUT).await?;
-    drained.cancel();
-    server.await.map_err(failed)?.map_err(failed)
+    let server = Server::builder()
+        .accept_http1(true)
+        .add_routes(instance.into_routes());
+
+    let instance = client
+        .instance(args.service)
+        .group(args.group)
+        .id(&args.id)
+        .shutdown_on(stopping.cancelled_owned())
+        .bind(args.listen)
+        .await?;
+    writeln!(
+        io::stdout(),
+        "{} listens at {}",
+        args.id,
+        instance.local_addr()
+    )?;
+
+    instance
+        .serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop))
+        .await?;
+    Ok(())
 }
 
-/// Runs one instance until `stopping`. Its calls in flight then fail.
+/// Plays a server that does not know Trimtab. It runs until `stopping`, and its calls in flight
+/// then fail.
 async fn serve_unregistered(
     instance: Instance,
     args: ServerArgs,

@@ -38,7 +38,7 @@ pub(crate) fn start(endpoints: &str, calls: &Calls) -> Ours {
 
 async fn call_steadily(endpoints: String, calls: Calls) {
     let client = Client::new(&endpoints).expect("a client");
-    let balancer = client.service(SERVICE).await.expect("a balancer");
+    let balancer = client.service(SERVICE).connect().await.expect("a balancer");
     let client = CatalogClient::new(balancer);
     let mut ticks = interval(Duration::from_secs(1) / RATE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -95,9 +95,17 @@ impl OnDemand {
             builder = builder.tls_dir(certificate);
         }
         let balancer = runtime.block_on(async {
-            let client = builder.build(&registry.endpoints()).expect("a client");
-            let service = client.service(setup.target).allow_missing();
-            service.await.expect("a balancer")
+            let client = builder
+                .endpoints(&registry.endpoints())
+                .build()
+                .expect("a client");
+            let balancer = client
+                .service(setup.target)
+                .connect_lazy()
+                .expect("a balancer");
+            trimtab_tests::eventually::until("the first view", || balancer.source().is_some())
+                .await;
+            balancer
         });
         let (sender, ends) = channel();
         OnDemand {

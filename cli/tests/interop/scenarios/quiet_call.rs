@@ -53,7 +53,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 }
 
 async fn call(service: BalancerBuilder) -> Result<Response<GetItemResponse>, Status> {
-    let balancer = service.await.expect("a balancer");
+    let balancer = service.connect().await.expect("a balancer");
     let mut catalog = CatalogClient::new(balancer);
     catalog.get_item(GetItemRequest::default()).await
 }

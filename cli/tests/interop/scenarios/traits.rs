@@ -4,12 +4,11 @@ use std::io::{BufRead as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 
+use axum::body::Body;
 use http::{Response, request};
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
-use trimtab_client::layer::ResponseBody;
 use trimtab_client::{Client, Registration};
 use trimtab_proto::v1::ResponseSamples;
 use trimtab_tests::address::unused_address;
@@ -44,7 +43,10 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let ground = stage.ground(installs);
     let edge = Edge::start(&ground, "edge");
     let without_bodies = Edge::start_with(&ground, "no-bodies", &[SERVICE, "--no-bodies"]);
-    let careful = Client::builder().read_bodies(false).build(&endpoints);
+    let careful = Client::builder()
+        .read_bodies(false)
+        .endpoints(&endpoints)
+        .build();
     let sides = [
         ("crate", Caller::new(&client, None), true),
         ("envoy", Caller::new(&client, Some(&edge)), true),
@@ -146,7 +148,7 @@ impl Side<'_> {
         self.caller.get(SERVICE, &format!("/{}/{name}", self.name))
     }
 
-    fn send(&self, request: request::Builder) -> Response<ResponseBody<Incoming>> {
+    fn send(&self, request: request::Builder) -> Response<Body> {
         let response = timeout(WAIT_TIMEOUT, self.caller.clone().begin(request));
         self.runtime
             .block_on(response)
@@ -193,7 +195,7 @@ impl Side<'_> {
             self.send(self.request(name).header("refuse", "yes"));
             self.send(self.request(name)).into_body()
         };
-        let next_bytes = |body: &mut ResponseBody<Incoming>| {
+        let next_bytes = |body: &mut Body| {
             let frame = self.runtime.block_on(timeout(WAIT_TIMEOUT, body.frame()));
             Some(
                 frame
@@ -204,7 +206,7 @@ impl Side<'_> {
                     .len(),
             )
         };
-        sampled("headers");
+        drop(sampled("headers"));
         for name in ["events", "stream"] {
             assert!(next_bytes(&mut sampled(name)) > Some(0), "{name}");
         }

@@ -39,10 +39,14 @@ pub(crate) struct Caller {
 impl Caller {
     pub(super) async fn play(self) {
         let client = Client::builder().name(&self.name).caller_id(&self.name);
-        let client = client.build(&self.endpoints).expect("valid endpoints");
+        let client = client
+            .endpoints(&self.endpoints)
+            .build()
+            .expect("valid endpoints");
         let balancer = client.service(SERVICE).idempotent(true);
         let balancer = balancer
             .hedge_after(HEDGE_AFTER)
+            .connect()
             .await
             .expect("the registry returns the service");
         let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));

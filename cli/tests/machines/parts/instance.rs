@@ -35,7 +35,10 @@ impl Instance {
             .add_service(CatalogServer::new(self.clone()))
             .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
         tokio::spawn(served);
-        let client = Client::builder().name(&self.id).build(&self.endpoints);
+        let client = Client::builder()
+            .name(&self.id)
+            .endpoints(&self.endpoints)
+            .build();
         let client = client.expect("valid endpoints");
         let registration = client.register(SERVICE, &self.group, address);
         let registration = registration.id(&self.id).zone(&self.zone).ttl(self.ttl);

@@ -156,7 +156,11 @@ impl<C: Connection> Endpoint<C> {
         });
         let has_failed = matches!(
             outcome,
-            Outcome::Failure | Outcome::ConnectionLost | Outcome::Overloaded | Outcome::Overtaken
+            Outcome::Failure
+                | Outcome::Reset
+                | Outcome::ConnectionLost
+                | Outcome::Overloaded
+                | Outcome::Overtaken
         );
         if has_failed && !has_response {
             stats.latency().record_failure(now, duration);

@@ -395,12 +395,14 @@ impl OpenCall {
             Outcome::Success => self.status,
             Outcome::ClientError if class == calls::Outcome::ClientError => self.status,
             Outcome::ClientError => Status::CLIENT_ERROR,
-            Outcome::Failure | Outcome::ConnectionLost | Outcome::Overloaded => match outcome {
-                _ if class == calls::Outcome::Failure => self.status,
-                _ if has_response => Status::BROKEN,
-                Outcome::ConnectionLost => Status::RESET,
-                _ => Status::ERROR,
-            },
+            Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost | Outcome::Overloaded => {
+                match outcome {
+                    _ if class == calls::Outcome::Failure => self.status,
+                    _ if has_response => Status::BROKEN,
+                    Outcome::Reset | Outcome::ConnectionLost => Status::RESET,
+                    _ => Status::ERROR,
+                }
+            }
             _ if !has_response => return None,
             _ if self.status == Status::OK => Status::STREAM_CLOSED,
             _ => self.status,

@@ -1,6 +1,5 @@
 //! TLS connections to instances.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,22 +10,11 @@ use trimtab_tls::connect::{ClientStream, ConnectError, first_data, handshake};
 use trimtab_tls::{CaFile, Credentials, Expected};
 
 use crate::error::Error;
+use crate::tls::shared::Proof;
 
-/// How long to wait for the first data of an instance. Most servers send data at once, or say why
-/// they refuse the connection. Envoy waits for the client.
+/// How long to wait for the first data of an instance. Most HTTP/2 servers send data at once, or
+/// say why they refuse the connection. Envoy and HTTP/1.1 servers wait for the client.
 const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// What all instances of a service must prove, whatever the registry says.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Proof {
-    /// A certificate that another CA has signed.
-    OwnCa {
-        file: PathBuf,
-        /// The DNS name or IP address in the certificate.
-        server_name: String,
-    },
-    Identity(Arc<str>),
-}
 
 /// What this process needs for TLS connections to the instances of a service.
 #[derive(Debug)]
@@ -93,7 +81,7 @@ impl InstanceTls {
     }
 
     /// Starts TLS on a connection, if it applies to the instance. `host` is the host of its
-    /// address.
+    /// address, and `protocol` is the name for ALPN.
     ///
     /// # Errors
     /// The reason why the instance must get no calls.
@@ -102,6 +90,7 @@ impl InstanceTls {
         stream: TcpStream,
         host: &str,
         identity: Option<&Arc<str>>,
+        protocol: &str,
     ) -> Result<ClientStream, String> {
         let identity = self.identity.as_ref().or(identity);
         let (host, config) = match (&self.own_ca, identity, &self.credentials) {
@@ -112,19 +101,35 @@ impl InstanceTls {
             }
             _ => return Ok(Either::Right(stream)),
         };
-        let config = config.map_err(|error| error.to_string())?;
-        let connected = async {
-            let mut stream = handshake(stream, host, config).await?;
-            if let Ok(answered) = timeout(FIRST_DATA_TIMEOUT, first_data(&mut stream)).await {
-                answered?;
-            }
-            Ok(Either::Left(stream))
+        let mut config = config.map_err(|error| error.to_string())?;
+        config.alpn_protocols = vec![protocol.into()];
+
+        match handshake(stream, host, config).await {
+            Ok(stream) => Ok(Either::Left(stream)),
+            Err(error) => Err(self.describe(&error)),
+        }
+    }
+
+    /// Waits a moment for a refusal. In TLS 1.3, a server refuses the certificate of a client only
+    /// after the client has completed its handshake.
+    pub(crate) async fn check_accepted(&self, stream: &mut ClientStream) -> Result<(), String> {
+        let Either::Left(stream) = stream else {
+            return Ok(());
         };
-        connected
-            .await
-            .map_err(|error: ConnectError| match &self.own_ca {
-                Some((file, _)) => format!("{error} (CA: {})", file.path().display()),
-                None => error.to_string(),
-            })
+        match timeout(FIRST_DATA_TIMEOUT, first_data(stream)).await {
+            Ok(Err(ConnectError::Io(_))) => Err(
+                "the instance closed the connection after the TLS handshake; it may not allow this caller"
+                    .to_owned(),
+            ),
+            Ok(Err(error)) => Err(self.describe(&error)),
+            Ok(Ok(())) | Err(_) => Ok(()),
+        }
+    }
+
+    fn describe(&self, error: &ConnectError) -> String {
+        match &self.own_ca {
+            Some((file, _)) => format!("{error} (CA: {})", file.path().display()),
+            None => error.to_string(),
+        }
     }
 }

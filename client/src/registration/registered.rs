@@ -15,7 +15,7 @@ use trimtab_proto::v1::registration_client::RegistrationClient;
 use wire::InstanceStatus;
 
 use crate::client_inner::ClientInner;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::registration::leases::Lease;
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::DEFAULT_DEADLINE;
@@ -233,7 +233,10 @@ impl RegisteredInstance {
             match self.register_within(NO_LIMIT).await {
                 Ok(()) => registered = Some(Instant::now()),
                 Err(Error::Closed) => return,
-                Err(Error::Refused(reason)) => {
+                // The instance has missed the teardown of its group. No other refusal stops it.
+                Err(Error::Refused(reason))
+                    if reason.details.reason == Some(Reason::GroupRetiring) =>
+                {
                     tracing::warn!(%service, %instance, %reason, "the registry asks for a shutdown");
                     self.lease.shutdown_requested.send_replace(true);
                     return;

@@ -1,0 +1,227 @@
+//! The three services of `docs/start/rust.md` as processes, with the commands of a deploy script.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+use tokio::time::{interval, timeout};
+use trimtab_client::http_client::HttpClient;
+use trimtab_client::{Client, Deadline, Error};
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::{Process, example, user_command};
+use trimtab_tests::registry::Registry;
+
+const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
+
+/// The caller comes first, because services can start in any order.
+const SERVICES: [&str; 3] = ["storefront", "inventory", "prices"];
+
+struct Shop {
+    registry: Registry,
+    has_tls: bool,
+    runtime: Runtime,
+    http: HttpClient,
+}
+
+/// Visitors that call the storefront. Each stops at its first error.
+struct Load {
+    calls: Arc<AtomicU64>,
+    visitors: Vec<JoinHandle<()>>,
+}
+
+impl Shop {
+    fn start(replicas: u64, has_tls: bool) -> Self {
+        let mut harness = Harness::replicas(replicas);
+        if has_tls {
+            harness = harness.tls();
+        }
+        let registry = harness.spawn(TRIMTAB);
+
+        let mut client = Client::builder().endpoints(&registry.endpoints());
+        if has_tls {
+            client = client.tls_dir(registry.certificates().of("service/visitor"));
+        }
+        let runtime = Runtime::new().unwrap();
+        let http = runtime
+            .block_on(async { client.build()?.http().build_reqwest() })
+            .unwrap();
+
+        Self {
+            registry,
+            has_tls,
+            runtime,
+            http,
+        }
+    }
+
+    /// Starts an instance, and waits until it is registered.
+    fn deploy(&self, service: &str, group: &str) -> Process {
+        let mut command = example(service);
+        command.arg(unused_address().to_string());
+        self.deploy_with(command, service, group)
+    }
+
+    fn deploy_with(&self, mut command: Command, service: &str, group: &str) -> Process {
+        command
+            .env("TRIMTAB_ENDPOINTS", self.registry.endpoints())
+            .env("TRIMTAB_GROUP", group);
+        if self.has_tls {
+            command.env(
+                "TRIMTAB_TLS",
+                self.registry
+                    .certificates()
+                    .of(&format!("service/{service}")),
+            );
+        }
+
+        let process = Process::start_with_lines(service, command);
+        self.trimtab(&format!("wait {service} {group} --ready 1"));
+        process
+    }
+
+    fn trimtab(&self, line: &str) {
+        let arguments: Vec<&str> = line.split(' ').chain(["--timeout", "1m"]).collect();
+        self.registry.print(&arguments);
+    }
+
+    fn until_open(&self) {
+        wait_until("an item", || {
+            self.runtime.block_on(get_item(&self.http)).ok()
+        });
+    }
+
+    fn start_load(&self) -> Load {
+        let calls = Arc::new(AtomicU64::new(0));
+        let visit = |http: HttpClient, calls: Arc<AtomicU64>| async move {
+            let mut ticks = interval(Duration::from_millis(30));
+            loop {
+                ticks.tick().await;
+                assert_eq!(get_item(&http).await.unwrap(), r#"{"units":2,"cents":799}"#);
+                calls.fetch_add(1, Ordering::Relaxed);
+            }
+        };
+        let visitors = (0..4)
+            .map(|_| {
+                self.runtime
+                    .spawn(visit(self.http.clone(), Arc::clone(&calls)))
+            })
+            .collect();
+        Load { calls, visitors }
+    }
+}
+
+impl Load {
+    fn assert_continues(&self) {
+        let goal = self.calls.load(Ordering::Relaxed) + 50;
+        wait_until("more calls", || {
+            assert!(
+                !self.visitors.iter().any(JoinHandle::is_finished),
+                "a call has failed"
+            );
+            (self.calls.load(Ordering::Relaxed) >= goal).then_some(())
+        });
+    }
+}
+
+async fn get_item(http: &HttpClient) -> Result<String, Error> {
+    let request = http
+        .get("http://storefront.trimtab/items/7")
+        .extension(Deadline::after(WAIT_TIMEOUT));
+    Ok(request.send().await?.error_for_status()?.text().await?)
+}
+
+fn releases_fail_no_call(has_tls: bool) {
+    let mut shop = Shop::start(3, has_tls);
+    let _old = SERVICES.map(|service| shop.deploy(service, "v1"));
+    shop.until_open();
+    let load = shop.start_load();
+
+    let new = SERVICES.map(|service| shop.deploy(service, "v2"));
+    let for_each_service = |shop: &Shop, command: &str, flags: &str| {
+        for service in SERVICES {
+            shop.trimtab(&format!("{command} {service} v2 {flags}"));
+            load.assert_continues();
+        }
+    };
+    for_each_service(&shop, "canary", "--share 20% --wait");
+    for_each_service(&shop, "switch", "--wait");
+
+    shop.registry.kill(shop.registry.leader());
+    load.assert_continues();
+
+    for_each_service(&shop, "rollback", "--wait");
+    for_each_service(&shop, "teardown", "--quiet 1s --wait");
+    for mut process in new {
+        assert!(process.wait().success());
+    }
+    load.assert_continues();
+}
+
+#[test]
+fn releases_fail_no_call_without_tls() {
+    releases_fail_no_call(false);
+}
+
+#[test]
+fn releases_fail_no_call_with_tls() {
+    releases_fail_no_call(true);
+}
+
+#[test]
+fn teardown_ends_an_instance_with_an_endless_stream() {
+    let shop = Shop::start(1, false);
+    let [_storefront, mut old, _prices] = SERVICES.map(|service| shop.deploy(service, "v1"));
+    shop.until_open();
+    let request = shop.http.get("http://storefront.trimtab/items/7/units");
+    let mut stream = shop.runtime.block_on(request.send()).unwrap();
+    assert_eq!(
+        shop.runtime.block_on(stream.chunk()).unwrap().unwrap(),
+        "2\n"
+    );
+
+    let _new = shop.deploy("inventory", "v2");
+    shop.trimtab("switch inventory v2 --wait");
+    shop.trimtab("teardown inventory v1 --end-streams-after 1s --wait");
+
+    assert!(old.wait().success());
+    let rest = shop
+        .runtime
+        .block_on(async { timeout(WAIT_TIMEOUT, stream.bytes()).await });
+    rest.expect("the stream ends").expect_err("it is cut off");
+}
+
+#[test]
+fn instance_under_trimtab_run_serves_as_that_command_registers_it() {
+    let shop = Shop::start(1, true);
+    let _others = ["storefront", "inventory"].map(|service| shop.deploy(service, "v1"));
+
+    for flags in [&[][..], &["--serves-tls"]] {
+        let address = unused_address().to_string();
+        let mut run = user_command(
+            TRIMTAB,
+            &[
+                "run",
+                "--service=prices",
+                "--group=v1",
+                "--id=a",
+                "--address",
+                &address,
+            ],
+        );
+        run.args(flags)
+            .arg("--")
+            .arg(example("prices").get_program())
+            .arg(&address);
+        let prices = shop.deploy_with(run, "prices", "v1");
+
+        shop.until_open();
+        let status = shop.registry.json(&["status", "prices"]);
+        assert_eq!(status["instances"].as_array().unwrap().len(), 1, "{status}");
+        assert_eq!(prices.terminate(), Some(0));
+    }
+}

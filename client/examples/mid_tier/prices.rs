@@ -1,0 +1,27 @@
+//! An axum service that knows the price of each item.
+//!
+//! `TRIMTAB_GROUP=v1 cargo run --example prices [ADDRESS]`
+
+use axum::extract::Path;
+use axum::routing::get;
+use axum::{Json, Router};
+use trimtab_client::Client;
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    tracing_subscriber::fmt::init();
+    let address = std::env::args().nth(1).unwrap_or("127.0.0.1:0".into());
+
+    let app = Router::new().route("/items/{id}", get(cents));
+
+    let client = Client::from_env()?;
+    let instance = client.instance("prices").bind(address).await?;
+    instance
+        .serve(|incoming, stop| axum::serve(incoming, app).with_graceful_shutdown(stop))
+        .await?;
+    Ok(())
+}
+
+async fn cents(Path(item_id): Path<u64>) -> Json<u64> {
+    Json(item_id % 100 * 100 + 99)
+}

@@ -1,0 +1,104 @@
+//! The routes of the storefront, and its calls to other services.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, HeaderName, StatusCode};
+use axum::routing::get;
+use axum::{Json, Router};
+use futures_util::{TryFutureExt, TryStreamExt};
+use serde::Serialize;
+use tonic::{Code, Status};
+use trimtab_client::http_client::HttpClient;
+use trimtab_client::propagation::PropagateLayer;
+use trimtab_client::{Balancer, Client, Deadline, Error};
+use trimtab_proto::demo::v1::inventory_client::InventoryClient;
+use trimtab_proto::demo::v1::{GetUnitsRequest, WatchUnitsRequest};
+
+/// The time for a request whose caller has sent no deadline.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+struct Dependencies {
+    inventory: InventoryClient<Balancer>,
+    http: HttpClient,
+}
+
+#[derive(Serialize)]
+struct Item {
+    units: u64,
+    cents: u64,
+}
+
+pub(crate) fn router(client: &Client) -> Result<Router, Error> {
+    let inventory = InventoryClient::new(client.service("inventory").connect_lazy()?);
+    let http = client.http().build_reqwest()?;
+
+    Ok(Router::new()
+        .route("/items/{id}", get(item))
+        .route("/items/{id}/units", get(watch_units))
+        // Each call that a handler makes gets this header of its request.
+        .layer(PropagateLayer::new([HeaderName::from_static(
+            "traceparent",
+        )]))
+        .with_state(Dependencies { inventory, http }))
+}
+
+#[tracing::instrument(skip(dependencies, headers))]
+async fn item(
+    State(mut dependencies): State<Dependencies>,
+    Path(item_id): Path<u64>,
+    headers: HeaderMap,
+) -> Result<Json<Item>, StatusCode> {
+    let deadline = Deadline::from_headers(&headers).unwrap_or(Deadline::after(TIMEOUT));
+
+    let (units, cents) = tokio::try_join!(
+        units(&mut dependencies.inventory, item_id, deadline).map_err(failed),
+        cents(&dependencies.http, item_id, deadline).map_err(failed),
+    )?;
+    Ok(Json(Item { units, cents }))
+}
+
+async fn units(
+    inventory: &mut InventoryClient<Balancer>,
+    item_id: u64,
+    deadline: Deadline,
+) -> Result<u64, Status> {
+    let mut request = tonic::Request::new(GetUnitsRequest { item_id });
+    request.extensions_mut().insert(deadline);
+    Ok(inventory.get_units(request).await?.into_inner().units)
+}
+
+async fn cents(http: &HttpClient, item_id: u64, deadline: Deadline) -> Result<u64, Error> {
+    let url = format!("http://prices.trimtab/items/{item_id}");
+    let response = http.get(url).extension(deadline).send().await?;
+    Ok(response.error_for_status()?.json().await?)
+}
+
+/// Passes a stream on, with one line for each message. It has no deadline, which would end it.
+#[tracing::instrument(skip(dependencies))]
+async fn watch_units(
+    State(mut dependencies): State<Dependencies>,
+    Path(item_id): Path<u64>,
+) -> Result<Body, StatusCode> {
+    let request = WatchUnitsRequest { item_id };
+    let updates = dependencies
+        .inventory
+        .watch_units(request)
+        .await
+        .map_err(failed)?;
+    let lines = updates
+        .into_inner()
+        .map_ok(|update| format!("{}\n", update.units));
+    Ok(Body::from_stream(lines))
+}
+
+fn failed(error: impl Into<Status>) -> StatusCode {
+    let status = error.into();
+    tracing::warn!(error = status.message(), "a dependency has failed");
+    match status.code() {
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::BAD_GATEWAY,
+    }
+}

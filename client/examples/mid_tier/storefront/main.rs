@@ -1,0 +1,23 @@
+//! A mid-tier service. It serves HTTP with axum, and calls `inventory` by gRPC and `prices` by
+//! HTTP.
+//!
+//! `TRIMTAB_GROUP=v1 cargo run --example storefront [ADDRESS]`
+
+use trimtab_client::Client;
+
+mod app;
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    tracing_subscriber::fmt::init();
+    let address = std::env::args().nth(1).unwrap_or("127.0.0.1:0".into());
+
+    let client = Client::from_env()?;
+    let app = app::router(&client)?;
+
+    let instance = client.instance("storefront").bind(address).await?;
+    instance
+        .serve(|incoming, stop| axum::serve(incoming, app).with_graceful_shutdown(stop))
+        .await?;
+    Ok(())
+}

@@ -1,0 +1,74 @@
+//! Decides what an error of a connection means for the call on it.
+
+use std::error::Error as _;
+use std::pin::Pin;
+
+use h2::Reason;
+use http::{Request, Response, Version};
+use hyper::body::Incoming;
+use hyper::client::conn::TrySendError;
+use tonic::body::Body;
+use trimtab_client_core::outcome::Outcome;
+
+use crate::error::with_causes;
+
+/// A request that was sent. Dropping it before the response arrives cancels it.
+pub(crate) type PendingResponse =
+    Pin<Box<dyn Future<Output = Result<Response<Incoming>, Failure>> + Send>>;
+
+/// The reason why an attempt has no response.
+pub(crate) struct Failure {
+    pub(crate) outcome: Outcome,
+    pub(crate) reason: String,
+    /// The request body, if it was not sent.
+    pub(crate) unsent: Option<Body>,
+}
+
+impl Failure {
+    pub(crate) fn new(outcome: Outcome, reason: impl Into<String>) -> Self {
+        Self {
+            outcome,
+            reason: reason.into(),
+            unsent: None,
+        }
+    }
+
+    pub(crate) fn from_hyper(mut error: TrySendError<Request<Body>>, version: Version) -> Self {
+        let unsent = error.take_message().map(Request::into_body);
+        let error = error.into_error();
+        let outcome = match unsent {
+            Some(_) => Outcome::NotSent,
+            None => outcome_of_error(&error, version),
+        };
+        Self {
+            outcome,
+            reason: with_causes(&error),
+            unsent,
+        }
+    }
+}
+
+/// The outcome of a call that ended with this error.
+pub(crate) fn outcome_of_error(error: &hyper::Error, version: Version) -> Outcome {
+    let cause = error.source().and_then(|cause| cause.downcast_ref());
+    let Some(cause): Option<&h2::Error> = cause else {
+        return if error.is_user() {
+            Outcome::Abandoned
+        } else if version == Version::HTTP_2 {
+            Outcome::ConnectionLost
+        } else {
+            // HTTP/1.1 can abort a call only by closing its connection, for example after a panic.
+            Outcome::Reset
+        };
+    };
+    match cause.reason() {
+        // The server did not process this request (RFC 9113, section 8.7), or any request after an
+        // earlier stream (section 6.8).
+        Some(Reason::REFUSED_STREAM) if cause.is_reset() && cause.is_remote() => Outcome::NotSent,
+        Some(Reason::NO_ERROR) if cause.is_go_away() && cause.is_remote() => Outcome::NotSent,
+        Some(_) if cause.is_reset() => Outcome::Failure,
+        Some(_) => Outcome::ConnectionLost,
+        // The request cannot be sent over HTTP/2.
+        None => Outcome::Abandoned,
+    }
+}

@@ -1,0 +1,162 @@
+//! The HTTP/1.1 connections to one endpoint.
+//!
+//! Each connection carries one call at a time. They are opened when a call needs one, and not
+//! before: a server with a thread for each connection would wait for the first request.
+
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::header::HOST;
+use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_util::io::InspectReader;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+
+use crate::endpoint::failure::Failure;
+use crate::endpoint::open_connections::{Counted, are_too_many};
+use crate::error::with_causes;
+use crate::tls::ClientStream;
+
+/// A connection is closed after this time without a call. Many servers and proxies do that after
+/// a minute, and a request that is sent just then fails.
+const IDLE_MAX: Duration = Duration::from_secs(50);
+
+/// The connections to one endpoint.
+#[derive(Default)]
+pub(crate) struct Pool {
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The connections without a call, each with the end of its last call. The newest is last.
+    idle: Vec<(Connection, Instant)>,
+    /// The tasks that read and write. Dropping them closes their connections.
+    tasks: JoinSet<hyper::Result<()>>,
+    is_closed: bool,
+}
+
+pub(crate) struct Connection {
+    sender: SendRequest<Body>,
+    closed: SocketClosed,
+}
+
+/// Cancelled when the socket is closed. A response with the status 101 has it in its extensions,
+/// because that call lasts as long as its socket.
+#[derive(Clone)]
+pub(crate) struct SocketClosed(pub(crate) CancellationToken);
+
+impl Pool {
+    /// Takes the idle connection that was used last.
+    pub(crate) fn take_idle(&self) -> Option<Connection> {
+        let mut state = self.state.lock();
+        while let Some((connection, _)) = state.idle.pop() {
+            if connection.sender.is_ready() {
+                return Some(connection);
+            }
+        }
+        None
+    }
+
+    /// Starts HTTP on a new connection.
+    pub(crate) async fn open(&self, stream: ClientStream) -> Result<Connection, String> {
+        // After an upgrade, the socket outlives the task of the connection. So the socket itself
+        // owns what must end with it.
+        let closed = CancellationToken::new();
+        let guards = (closed.clone().drop_guard(), Counted::new());
+        let socket = InspectReader::new(stream, move |_| {
+            let _guards = &guards;
+        });
+
+        let (sender, connection) = handshake(TokioIo::new(socket))
+            .await
+            .map_err(|error| with_causes(&error))?;
+        self.state.lock().tasks.spawn(connection.with_upgrades());
+
+        Ok(Connection {
+            sender,
+            closed: SocketClosed(closed),
+        })
+    }
+
+    /// Sends a request. The connection returns to the pool after the last byte of the response.
+    pub(crate) async fn send(
+        self: &Arc<Self>,
+        mut connection: Connection,
+        mut request: Request<Body>,
+    ) -> Result<Response<Incoming>, Failure> {
+        to_origin_form(&mut request);
+        let mut response = connection
+            .sender
+            .try_send_request(request)
+            .await
+            .map_err(|error| Failure::from_hyper(error, Version::HTTP_11))?;
+
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            response.extensions_mut().insert(connection.closed);
+        } else if connection.sender.is_ready() {
+            self.put_idle(connection);
+        } else {
+            let pool = Arc::clone(self);
+            tokio::spawn(async move {
+                if connection.sender.ready().await.is_ok() {
+                    pool.put_idle(connection);
+                }
+            });
+        }
+        Ok(response)
+    }
+
+    fn put_idle(&self, connection: Connection) {
+        let mut state = self.state.lock();
+        if !state.is_closed {
+            state.idle.push((connection, Instant::now()));
+        }
+    }
+
+    /// Closes the connections that are idle for too long. Never returns.
+    pub(crate) async fn close_idle(&self) {
+        const INTERVAL: Duration = Duration::from_secs(1);
+        loop {
+            sleep(INTERVAL).await;
+            let limit = if are_too_many() { INTERVAL } else { IDLE_MAX };
+
+            let mut state = self.state.lock();
+            state.idle.retain(|(_, since)| since.elapsed() < limit);
+            while state.tasks.try_join_next().is_some() {}
+        }
+    }
+
+    /// Closes each connection after its call, and waits for that. Dropping the future ends the
+    /// calls at once.
+    pub(crate) async fn close(&self) {
+        let mut tasks = {
+            let mut state = self.state.lock();
+            state.is_closed = true;
+            state.idle.clear();
+            mem::take(&mut state.tasks)
+        };
+        while tasks.join_next().await.is_some() {}
+    }
+}
+
+/// Moves the host from the URI into the header `host` (RFC 9112, section 3.2.1).
+fn to_origin_form(request: &mut Request<Body>) {
+    let uri = mem::take(request.uri_mut()).into_parts();
+
+    if let Some(authority) = uri.authority
+        && let Ok(host) = HeaderValue::from_str(authority.as_str())
+    {
+        request.headers_mut().entry(HOST).or_insert(host);
+    }
+    if let Some(path) = uri.path_and_query {
+        *request.uri_mut() = Uri::from(path);
+    }
+}

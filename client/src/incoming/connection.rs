@@ -1,0 +1,175 @@
+//! One connection from a caller, which the instance can end at any time.
+
+use std::fmt;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+
+use futures_util::task::AtomicWaker;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tonic::transport::server::Connected;
+
+use crate::tls::{self, ServerStream};
+
+/// A connection from a caller.
+pub struct IncomingConnection {
+    stream: ServerStream,
+    caller: Caller,
+    /// Set for a caller without TLS at an instance with TLS: whether that is still allowed.
+    pub(super) allow_plain_text: Option<Arc<AtomicBool>>,
+    state: Arc<State>,
+    _monitor: AbortOnDropHandle<()>,
+}
+
+/// A WebSocket is often read by one task and written by another, so each has its waker.
+#[derive(Default)]
+struct State {
+    is_ended: AtomicBool,
+    reader: AtomicWaker,
+    writer: AtomicWaker,
+}
+
+/// The caller at the other end of a connection.
+///
+/// With tonic, each request has it in its extensions, and `Request::remote_addr` returns `None`.
+/// With axum, serve `app.into_make_service_with_connect_info::<Caller>()`, and extract a
+/// `ConnectInfo<Caller>`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Caller {
+    pub(super) address: SocketAddr,
+    pub(super) identity: Option<Arc<str>>,
+}
+
+// === impl Caller ===
+
+impl Caller {
+    /// The address of the caller.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The identity that the caller has proven, such as `spiffe://trimtab/service/cart`. `None`:
+    /// the connection has no TLS.
+    pub fn identity(&self) -> Option<&str> {
+        self.identity.as_deref()
+    }
+}
+
+// === impl IncomingConnection ===
+
+impl IncomingConnection {
+    /// Creates a connection whose reads and writes fail after `end` has returned. `open` counts it
+    /// until then, or until it is dropped.
+    pub(super) fn new(
+        stream: ServerStream,
+        caller: Caller,
+        open: &TaskTracker,
+        end: impl Future<Output = ()> + Send + 'static,
+    ) -> Self {
+        let state = Arc::new(State::default());
+        let monitored = Arc::clone(&state);
+        let monitor = open.spawn(async move {
+            end.await;
+            monitored.is_ended.store(true, Ordering::Release);
+            monitored.reader.wake();
+            monitored.writer.wake();
+        });
+
+        Self {
+            stream,
+            caller,
+            allow_plain_text: None,
+            state,
+            _monitor: AbortOnDropHandle::new(monitor),
+        }
+    }
+
+    /// The caller at the other end.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// The socket, for example to set further options.
+    pub fn socket(&self) -> &TcpStream {
+        tls::socket(&self.stream)
+    }
+
+    /// Fails if the instance has ended the connection. Otherwise it wakes the task at that time.
+    fn check(&self, waker: &AtomicWaker, cx: &Context<'_>) -> io::Result<()> {
+        waker.register(cx.waker());
+
+        let needs_tls = self
+            .allow_plain_text
+            .as_ref()
+            .is_some_and(|allowed| !allowed.load(Ordering::Relaxed));
+        if needs_tls || self.state.is_ended.load(Ordering::Acquire) {
+            let reason = "the instance stops, or no longer accepts this caller";
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
+        }
+        Ok(())
+    }
+}
+
+impl Connected for IncomingConnection {
+    type ConnectInfo = Caller;
+
+    fn connect_info(&self) -> Caller {
+        self.caller.clone()
+    }
+}
+
+impl AsyncRead for IncomingConnection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.check(&self.state.reader, cx)?;
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for IncomingConnection {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.check(&self.state.writer, cx)?;
+        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(&self.state.writer, cx)?;
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+impl fmt::Debug for IncomingConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("IncomingConnection")
+            .field(&self.caller)
+            .finish()
+    }
+}

@@ -1,0 +1,336 @@
+//! Accepts connections, sets their options, and completes their TLS handshakes.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use std::{fmt, io};
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Sleep, sleep, timeout};
+use tokio_stream::Stream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::incoming::connection::{Caller, IncomingConnection};
+use crate::incoming::open_connections::OpenConnections;
+use crate::open_files::{FILES, is_exhausted};
+use crate::tls::{self, Credentials};
+
+/// The time limit of a handshake, as in gRPC clients. A JVM that has just started needs seconds.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The maximum number of unfinished handshakes. They also use at most an eighth of the open files.
+/// Beyond it, the oldest handshake ends: it needs no certificate to begin.
+const HANDSHAKES_MAX: usize = 256;
+
+/// The pause after an error of the listener. There may be no file descriptors.
+const ERROR_PAUSE: Duration = Duration::from_millis(50);
+
+/// The idle time before a TCP keepalive probe, and the time between probes, as in Go's servers.
+/// Without them, the connections of a lost machine stay open for ever.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
+
+/// The connections of an [`Instance`](crate::Instance). Pass it to tonic's
+/// `serve_with_incoming_shutdown`, or with the feature `axum` to `axum::serve`.
+///
+/// Each connection has `TCP_NODELAY` and TCP keepalive. The stream never ends and never fails: it
+/// logs an error of the listener, and tries again.
+pub struct Incoming {
+    pub(super) listener: TcpListener,
+    /// `None`: connections have no TLS.
+    tls: Option<ServerTls>,
+    connections: Connections,
+    handshakes: JoinSet<io::Result<Secured>>,
+    /// The tasks of `handshakes`, the oldest first. Some may have finished.
+    begun: VecDeque<AbortHandle>,
+    by_identity: OpenConnections,
+    /// The end of the [`ERROR_PAUSE`] after the last attempt to accept, if that has failed.
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+/// How an instance serves TLS.
+#[derive(Clone)]
+pub(crate) struct ServerTls {
+    pub(crate) credentials: Credentials,
+    /// Whether the replicas accept clients without TLS. The instance then does the same.
+    pub(crate) allow_plain_text: Arc<AtomicBool>,
+    /// `None`: all callers with a valid certificate are allowed.
+    pub(crate) allow: Option<AllowCaller>,
+}
+
+pub(crate) type AllowCaller = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// All connections of an instance, also the upgraded ones, which its server no longer knows.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Connections {
+    pub(crate) open: TaskTracker,
+    /// Ends all connections, with their calls.
+    pub(crate) abort: CancellationToken,
+}
+
+/// A connection after its handshake. The sender ends it.
+type Secured = (IncomingConnection, oneshot::Sender<()>);
+
+impl Incoming {
+    pub(crate) fn new(listener: TcpListener, tls: Option<ServerTls>) -> Self {
+        Self {
+            listener,
+            tls,
+            connections: Connections::default(),
+            handshakes: JoinSet::new(),
+            begun: VecDeque::new(),
+            by_identity: OpenConnections::new(*FILES - *FILES / 4),
+            pause: None,
+        }
+    }
+
+    pub(crate) fn connections(&self) -> Connections {
+        self.connections.clone()
+    }
+
+    /// Returns the next connection that is ready for requests.
+    pub(super) fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<IncomingConnection> {
+        while let Poll::Ready((socket, address)) = self.poll_socket(cx) {
+            if let Err(error) = set_options(&socket) {
+                tracing::debug!(%error, %address, "cannot set the options of a connection");
+            }
+            match self.tls.clone() {
+                Some(tls) => self.start_handshake(socket, address, tls),
+                None => return Poll::Ready(self.without_tls(socket, address)),
+            }
+        }
+
+        while let Some(finished) = ready!(self.handshakes.poll_join_next(cx)) {
+            match finished {
+                Ok(Ok((connection, evict))) => match &connection.caller().identity {
+                    Some(identity) if !self.by_identity.admit(identity, evict) => {
+                        tracing::debug!(%identity, "connection refused: this identity has too many");
+                    }
+                    _ => return Poll::Ready(connection),
+                },
+                Ok(Err(error)) => tracing::debug!(%error, "connection refused"),
+                Err(error) => tracing::debug!(%error, "handshake stopped"),
+            }
+        }
+
+        // No handshake is under way. The next socket wakes this task.
+        Poll::Pending
+    }
+
+    fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<(TcpStream, SocketAddr)> {
+        loop {
+            if let Some(pause) = &mut self.pause {
+                ready!(pause.as_mut().poll(cx));
+            }
+
+            let error = match ready!(self.listener.poll_accept(cx)) {
+                Ok(accepted) => {
+                    self.pause = None;
+                    return Poll::Ready(accepted);
+                }
+                Err(error) => error,
+            };
+
+            if self.pause.is_none() {
+                tracing::warn!(%error, "cannot accept connections, trying again");
+            }
+            if is_exhausted(&error) {
+                self.by_identity.free_files(*FILES / 8);
+            }
+            self.pause = Some(Box::pin(sleep(ERROR_PAUSE)));
+        }
+    }
+
+    fn without_tls(&self, socket: TcpStream, address: SocketAddr) -> IncomingConnection {
+        let caller = Caller {
+            address,
+            identity: None,
+        };
+        let aborted = self.connections.abort.clone().cancelled_owned();
+        IncomingConnection::new(
+            tls::plain_text(socket),
+            caller,
+            &self.connections.open,
+            aborted,
+        )
+    }
+
+    fn start_handshake(&mut self, socket: TcpStream, address: SocketAddr, tls: ServerTls) {
+        let handshakes_max = HANDSHAKES_MAX.min(*FILES / 8);
+        if self.begun.len() >= handshakes_max {
+            self.begun.retain(|handshake| !handshake.is_finished());
+        }
+        if self.begun.len() >= handshakes_max
+            && let Some(oldest) = self.begun.pop_front()
+        {
+            oldest.abort();
+        }
+
+        let task = self
+            .handshakes
+            .spawn(handshake(socket, address, tls, self.connections()));
+        self.begun.push_back(task);
+    }
+}
+
+impl Stream for Incoming {
+    type Item = Result<IncomingConnection, Infallible>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_accept(cx).map(|connection| Some(Ok(connection)))
+    }
+}
+
+impl fmt::Debug for Incoming {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Incoming")
+            .field("listener", &self.listener)
+            .field("has_tls", &self.tls.is_some())
+            .finish_non_exhaustive()
+    }
+}
+
+fn set_options(socket: &TcpStream) -> io::Result<()> {
+    // With Nagle's algorithm, a handshake and each message of a stream can take 40 ms longer.
+    socket.set_nodelay(true)?;
+
+    let keepalive = TcpKeepalive::new()
+        .with_time(TCP_KEEPALIVE)
+        .with_interval(TCP_KEEPALIVE);
+    SockRef::from(socket).set_tcp_keepalive(&keepalive)
+}
+
+/// Completes the handshake with a caller, and checks that the instance allows its identity.
+async fn handshake(
+    socket: TcpStream,
+    address: SocketAddr,
+    tls: ServerTls,
+    connections: Connections,
+) -> io::Result<Secured> {
+    // A caller without TLS has no identity that `allow` could check.
+    let allow_plain_text = tls.allow.is_none() && tls.allow_plain_text.load(Ordering::Relaxed);
+    let accepting = tls::accept(socket, tls.credentials, allow_plain_text);
+    let accepted = timeout(HANDSHAKE_TIMEOUT, accepting).await??;
+
+    let identity = accepted.identity;
+    if let Some(allow) = &tls.allow
+        && let Some(identity) = &identity
+        && !allow(identity)
+    {
+        return Err(io::Error::other(format!("{identity} is not allowed")));
+    }
+
+    // A server that shuts down drops the sender with its listener, and still answers calls.
+    let (evict, evicted) = oneshot::channel();
+    let end = async move {
+        tokio::select! {
+            () = connections.abort.cancelled() => {}
+            () = accepted.refused => {}
+            Ok(()) = evicted => {}
+        }
+    };
+
+    let caller = Caller { address, identity };
+    let mut connection = IncomingConnection::new(accepted.stream, caller, &connections.open, end);
+    if connection.caller().identity.is_none() {
+        connection.allow_plain_text = Some(tls.allow_plain_text);
+    }
+    Ok((connection, evict))
+}
+
+#[cfg(all(test, feature = "_tls"))]
+mod tests {
+    use std::fs;
+    use std::time::SystemTime;
+
+    use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+    use tokio_stream::StreamExt;
+    use trimtab_tls::connect::connect;
+    use trimtab_tls::credentials::{CA_FILE, GRACE_MAX};
+    use trimtab_tls::issue::Authority;
+    use trimtab_tls::{Expected, Role};
+
+    use super::*;
+
+    /// On Linux, each attempt to accept fails after a shutdown of the listener.
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn listener_rests_after_an_error() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        SockRef::from(&listener)
+            .shutdown(std::net::Shutdown::Read)
+            .unwrap();
+        listener.accept().await.unwrap_err();
+        let mut incoming = Incoming::new(listener, None);
+
+        tokio::time::pause();
+        let started = tokio::time::Instant::now();
+        timeout(ERROR_PAUSE * 3, incoming.next()).await.unwrap_err();
+        assert!(incoming.pause.unwrap().deadline() >= started + ERROR_PAUSE * 3);
+    }
+
+    #[tokio::test]
+    async fn open_connection_ends_when_the_ca_of_the_caller_is_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let (catalog, cart) = (
+            directory.path().join("catalog"),
+            directory.path().join("cart"),
+        );
+        let cas = [&catalog, &cart].map(|directory| {
+            let (ca, hosts) = (Authority::new().unwrap(), ["localhost".to_owned()]);
+            let (role, lifetime) = (Role::Reader(None), Duration::from_secs(3_600));
+            let issued = ca.issue(&role, &hosts, SystemTime::now(), lifetime);
+            issued.unwrap().write(directory).unwrap();
+            fs::read_to_string(directory.join(CA_FILE)).unwrap()
+        });
+        for directory in [&catalog, &cart] {
+            fs::write(directory.join(CA_FILE), cas.concat()).unwrap();
+        }
+        let load = |directory| Credentials::load(directory, GRACE_MAX).unwrap();
+        let (catalog_credentials, cart) = (load(&catalog), load(&cart));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let accepted = async {
+            let tls = ServerTls {
+                credentials: catalog_credentials.clone(),
+                allow_plain_text: Arc::default(),
+                allow: None,
+            };
+            let mut incoming = Incoming::new(listener, Some(tls));
+            let mut connection = incoming.next().await.unwrap().unwrap();
+            connection.write_all(b"x").await.unwrap();
+            connection.flush().await.unwrap();
+            connection
+        };
+        let connected = async {
+            let stream = TcpStream::connect(address).await.unwrap();
+            connect(stream, "localhost", &cart, Expected::HostName)
+                .await
+                .unwrap()
+        };
+        let (mut instance, mut caller) = tokio::join!(accepted, connected);
+        let sent = async |caller: &mut (dyn AsyncWrite + Unpin + Send)| {
+            caller.write_all(b"y").await.unwrap();
+            caller.flush().await.unwrap();
+        };
+        sent(&mut caller).await;
+        assert_eq!(instance.read_u8().await.unwrap(), b'y');
+
+        fs::write(catalog.join(CA_FILE), &cas[0]).unwrap();
+        while catalog_credentials.current().cas() == 2 {
+            sleep(Duration::from_millis(20)).await;
+        }
+        tokio::time::pause();
+        let read = timeout(Duration::from_secs(61), instance.read_u8()).await;
+        let refused = read.unwrap().unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionAborted);
+    }
+}

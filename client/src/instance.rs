@@ -1,0 +1,8 @@
+//! The life of an instance: it listens, serves, registers, drains and stops.
+
+mod address;
+mod builder;
+mod lifecycle;
+
+pub use self::builder::InstanceBuilder;
+pub use self::lifecycle::{Instance, Shutdown};

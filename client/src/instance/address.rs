@@ -1,0 +1,70 @@
+//! Decides which address an instance registers.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use crate::error::Error;
+
+/// Returns the `host:port` at which callers reach a listener. `host` is the configured one, with
+/// or without a port.
+pub(super) fn advertised(
+    listener: SocketAddr,
+    host: Option<&str>,
+    is_registry_on_loopback: bool,
+) -> Result<String, Error> {
+    let port = listener.port();
+    let ip = match host {
+        None => listener.ip(),
+        Some(host) => match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            Ok(ip) => ip,
+            Err(_) if host.contains(':') => return Ok(host.to_owned()),
+            Err(_) => return Ok(format!("{host}:{port}")),
+        },
+    };
+
+    let ip = match ip {
+        _ if !ip.is_unspecified() => ip,
+        IpAddr::V4(_) if is_registry_on_loopback => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(_) if is_registry_on_loopback => Ipv6Addr::LOCALHOST.into(),
+        _ => {
+            return Err(Error::invalid(format!(
+                "callers cannot connect to {ip}; set TRIMTAB_HOST or InstanceBuilder::host to the \
+                 name or the IP address of this machine"
+            )));
+        }
+    };
+
+    if listener.ip().is_loopback() && !ip.is_loopback() {
+        return Err(Error::invalid(format!(
+            "callers would connect to {ip}, but the instance listens only on {listener}; bind it \
+             to 0.0.0.0:{port}"
+        )));
+    }
+    if ip.is_loopback() && !is_registry_on_loopback {
+        tracing::warn!(%listener, "only callers on this machine can reach the instance");
+    }
+    Ok(SocketAddr::new(ip, port).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_one_that_callers_can_reach() {
+        for (listener, host, is_local, expected) in [
+            ("0.0.0.0:80", None, true, Some("127.0.0.1:80")),
+            ("[::]:80", None, true, Some("[::1]:80")),
+            ("0.0.0.0:80", None, false, None),
+            ("0.0.0.0:80", Some("0.0.0.0"), false, None),
+            ("192.0.2.1:80", None, false, Some("192.0.2.1:80")),
+            ("0.0.0.0:80", Some("web-1"), false, Some("web-1:80")),
+            ("0.0.0.0:80", Some("web-1:81"), false, Some("web-1:81")),
+            ("[::]:80", Some("fd00::1"), false, Some("[fd00::1]:80")),
+            ("[::]:80", Some("[fd00::1]:81"), false, Some("[fd00::1]:81")),
+            ("127.0.0.1:80", Some("192.0.2.1"), true, None),
+        ] {
+            let found = advertised(listener.parse().unwrap(), host, is_local);
+            assert_eq!(found.ok().as_deref(), expected, "{listener} {host:?}");
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! The settings of an instance.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::net::{TcpListener, ToSocketAddrs};
+
+use crate::client_inner::ClientInner;
+use crate::environment::{self, setting};
+use crate::error::Error;
+use crate::incoming::listener::{AllowCaller, Incoming, ServerTls};
+use crate::instance::address::advertised;
+use crate::instance::lifecycle::Instance;
+use crate::registration::{DRAIN_TIMEOUT, Protocol, RegistrationBuilder};
+use crate::tls;
+
+/// With the drain and the deregistration, an instance stops within the 30 seconds that Kubernetes
+/// gives a Pod.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Settings of an [`Instance`]. Created by [`Client::instance`](crate::Client::instance).
+#[must_use = "call bind() to get the instance"]
+pub struct InstanceBuilder {
+    client: Arc<ClientInner>,
+    service: String,
+    group: Option<String>,
+    host: Option<String>,
+    registers: Option<bool>,
+    registration: RegistrationBuilder,
+    /// Whether the program has set something that only a registration applies.
+    has_registration_settings: bool,
+    serves_tls: Option<bool>,
+    allow: Option<AllowCaller>,
+    warm_up: Option<BoxFuture<'static, ()>>,
+    signal: Option<BoxFuture<'static, ()>>,
+    drain_timeout: Duration,
+    grace_period: Duration,
+}
+
+impl InstanceBuilder {
+    pub(crate) fn new(client: Arc<ClientInner>, service: String) -> Self {
+        Self {
+            registration: RegistrationBuilder::new(Arc::clone(&client), service.clone()),
+            client,
+            service,
+            group: None,
+            host: None,
+            registers: None,
+            has_registration_settings: false,
+            serves_tls: None,
+            allow: None,
+            warm_up: None,
+            signal: None,
+            drain_timeout: DRAIN_TIMEOUT,
+            grace_period: GRACE_PERIOD,
+        }
+    }
+
+    /// The release that this process runs, such as `v42`. Default: the environment variable
+    /// `TRIMTAB_GROUP`. One of them must be set, or a new release would join the old one and get
+    /// calls at once.
+    pub fn group(mut self, group: impl Into<String>) -> Self {
+        self.group = Some(group.into());
+        self
+    }
+
+    /// The name or IP address that callers connect to. Add `:PORT` if their port is not that of the
+    /// listener. Default: the environment variable `TRIMTAB_HOST`, or else the address of the
+    /// listener.
+    ///
+    /// A listener on `0.0.0.0` or `[::]` needs a host, unless the registry is on loopback.
+    pub fn host(mut self, host: impl Into<String>) -> Self {
+        self.host = Some(host.into());
+        self.has_registration_settings = true;
+        self
+    }
+
+    /// The id within the service. See [`RegistrationBuilder::id`].
+    pub fn id(self, id: impl Into<String>) -> Self {
+        self.registered_with(|registration| registration.id(id))
+    }
+
+    /// The share of calls within the group. See [`RegistrationBuilder::capacity`].
+    pub fn capacity(self, capacity: u32) -> Self {
+        self.registered_with(|registration| registration.capacity(capacity))
+    }
+
+    /// Adds a key and a value for callers. See [`RegistrationBuilder::metadata`].
+    pub fn metadata(self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.registered_with(|registration| registration.metadata(key, value))
+    }
+
+    /// The Prometheus endpoint, for rollouts. See [`RegistrationBuilder::metrics`].
+    pub fn metrics(self, endpoint: impl Into<String>) -> Self {
+        self.registered_with(|registration| registration.metrics(endpoint))
+    }
+
+    /// The version of HTTP that Envoy uses. See [`RegistrationBuilder::protocol`].
+    pub fn protocol(self, protocol: Protocol) -> Self {
+        self.registered_with(|registration| registration.protocol(protocol))
+    }
+
+    /// The time to live of the lease. See [`RegistrationBuilder::ttl`].
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.registered_with(|registration| registration.ttl(ttl))
+    }
+
+    fn registered_with(
+        mut self,
+        change: impl FnOnce(RegistrationBuilder) -> RegistrationBuilder,
+    ) -> Self {
+        self.registration = change(self.registration);
+        self.has_registration_settings = true;
+        self
+    }
+
+    /// Whether the instance registers itself. Turn it off where the sync on Kubernetes registers
+    /// the process. Default: the environment variable `TRIMTAB_REGISTER`, or else `true`.
+    /// `trimtab run` sets that variable to `false`.
+    ///
+    /// Without a registration, the other program decides about the readiness and the drain. The
+    /// instance then learns of revoked callers only if this client calls a service.
+    pub fn register(mut self, registers: bool) -> Self {
+        self.registers = Some(registers);
+        self
+    }
+
+    /// Whether the instance serves TLS, and accepts only callers with a certificate. Default: the
+    /// environment variable `TRIMTAB_SERVES_TLS`, which `trimtab run` sets. Without it, an instance
+    /// serves TLS if its client has a certificate and it registers itself, because callers learn of
+    /// TLS from the registration.
+    ///
+    /// While the replicas allow plain text, a registered instance without [`allow`](Self::allow)
+    /// does so too. So a running system can move to TLS in any order.
+    pub fn tls(mut self, serves_tls: bool) -> Self {
+        self.serves_tls = Some(serves_tls);
+        self
+    }
+
+    /// Accepts only callers whose identity passes `allow`, such as `spiffe://trimtab/service/cart`.
+    /// Other connections are closed before the server reads a request. It needs TLS.
+    pub fn allow(mut self, allow: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
+        self.allow = Some(Arc::new(allow));
+        self
+    }
+
+    /// Runs `warm_up` beside the server, for example to fill a cache. Until it returns, the
+    /// instance is registered as STARTING and gets no calls.
+    pub fn ready_after(mut self, warm_up: impl Future<Output = ()> + Send + 'static) -> Self {
+        self.warm_up = Some(Box::pin(warm_up));
+        self.registered_with(RegistrationBuilder::starting)
+    }
+
+    /// Stops the instance when `signal` returns, and not at SIGTERM or Ctrl-C. The crate then
+    /// installs no signal handler. A teardown still stops the instance.
+    pub fn shutdown_on(mut self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        self.signal = Some(Box::pin(signal));
+        self
+    }
+
+    /// How long a stopping instance waits until all callers have confirmed that they send no new
+    /// calls. They usually do that within milliseconds. Default: 10 seconds.
+    pub fn drain_timeout(mut self, timeout: Duration) -> Self {
+        self.drain_timeout = timeout;
+        self
+    }
+
+    /// How long open calls and streams may continue after the drain. Then their connections are
+    /// closed. Default: 10 seconds.
+    pub fn grace_period(mut self, period: Duration) -> Self {
+        self.grace_period = period;
+        self
+    }
+
+    /// Opens a port, such as `"0.0.0.0:8080"`. With port 0, the system chooses a free one. Call
+    /// [`Instance::serve`] soon, because connections wait until then.
+    ///
+    /// # Errors
+    /// [`Error::Serve`]: the port cannot be opened. Also those of [`listener`](Self::listener).
+    pub async fn bind(self, address: impl ToSocketAddrs + fmt::Debug) -> Result<Instance, Error> {
+        match TcpListener::bind(&address).await {
+            Ok(listener) => self.listener(listener),
+            Err(error) => Err(Error::Serve(
+                format!("cannot bind {address:?}: {error}").into(),
+            )),
+        }
+    }
+
+    /// Uses a listener that the program has opened.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`]: the group or the host is missing, or a setting is not valid. The message
+    /// names the setting.
+    pub fn listener(self, listener: TcpListener) -> Result<Instance, Error> {
+        let local_addr = listener
+            .local_addr()
+            .map_err(|error| Error::Serve(error.into()))?;
+        let registers = setting(self.registers, environment::REGISTER)?.unwrap_or(true);
+        let tls = self.server_tls(registers)?;
+        let service = &self.service;
+
+        let group = setting(self.group, environment::GROUP)?;
+        if let Some(group) = &group {
+            self.client.own_release().instance_started(service, group);
+        }
+
+        let registration = if registers {
+            let group = group.ok_or_else(|| missing_group(service))?;
+            let host = setting(self.host, environment::HOST)?;
+            let is_local = self.client.replicas().are_on_loopback();
+            let address = advertised(local_addr, host.as_deref(), is_local)?;
+            Some(
+                self.registration
+                    .located(group, address)
+                    .tls(tls.is_some())
+                    .prepare()?,
+            )
+        } else {
+            if self.has_registration_settings {
+                tracing::warn!(
+                    service,
+                    "the instance does not register itself, so its host, id, capacity, metadata \
+                     and readiness are those that the registering program sets"
+                );
+            }
+            None
+        };
+
+        tracing::info!(service, address = %local_addr, tls = tls.is_some(), registers, "listening");
+        Ok(Instance {
+            local_addr,
+            incoming: Incoming::new(listener, tls),
+            registration,
+            warm_up: self.warm_up,
+            signal: self.signal,
+            drain_timeout: self.drain_timeout,
+            grace_period: self.grace_period,
+        })
+    }
+
+    /// Returns how the instance serves TLS. `None`: it serves plain text.
+    fn server_tls(&self, registers: bool) -> Result<Option<ServerTls>, Error> {
+        let credentials = self.client.credentials();
+        let serves_tls = setting(self.serves_tls, environment::SERVES_TLS)?
+            .unwrap_or(registers && credentials.is_some());
+        if !serves_tls && self.allow.is_none() {
+            return Ok(None);
+        }
+
+        let Some(credentials) = credentials else {
+            return Err(Error::invalid(
+                "InstanceBuilder::tls, InstanceBuilder::allow and TRIMTAB_SERVES_TLS need a \
+                 certificate; set TRIMTAB_TLS to its directory",
+            ));
+        };
+        if !serves_tls {
+            return Err(Error::invalid(
+                "InstanceBuilder::allow needs TLS, but this instance serves plain text; see \
+                 InstanceBuilder::tls",
+            ));
+        }
+        tls::check_can_serve(credentials)?;
+
+        Ok(Some(ServerTls {
+            credentials: credentials.clone(),
+            allow_plain_text: Arc::clone(&self.client.leases().allow_plain_text),
+            allow: self.allow.clone(),
+        }))
+    }
+}
+
+impl fmt::Debug for InstanceBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("InstanceBuilder")
+            .field("service", &self.service)
+            .field("group", &self.group)
+            .finish_non_exhaustive()
+    }
+}
+
+fn missing_group(service: &str) -> Error {
+    Error::invalid(format!(
+        "the instance of {service} has no group; set TRIMTAB_GROUP or InstanceBuilder::group to \
+         the name of this release, such as v42"
+    ))
+}

@@ -1,0 +1,265 @@
+//! The life of an `Instance`: it serves at once, registers, and stops in bounded time.
+
+use std::future::pending;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::any;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::{Barrier, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_stream::StreamExt;
+use trimtab_client::{Client, Error, InstanceBuilder};
+use trimtab_testing::{Clients, FakeRegistry, InstanceStatus};
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
+
+/// An instance that serves an axum router, as the Rust page shows it.
+pub struct Running {
+    pub address: SocketAddr,
+    pub task: JoinHandle<Result<(), Error>>,
+    signal: oneshot::Sender<()>,
+}
+
+impl Running {
+    pub async fn start(instance: InstanceBuilder, app: Router) -> Self {
+        let (signal, signalled) = oneshot::channel();
+        let instance = instance.shutdown_on(async { signalled.await.unwrap_or(()) });
+        let instance = instance.bind(unused_address()).await.unwrap();
+        let app = app.into_make_service_with_connect_info::<trimtab_client::incoming::Caller>();
+        Self {
+            address: instance.local_addr(),
+            task: tokio::spawn(
+                instance.serve(|incoming, stop| {
+                    axum::serve(incoming, app).with_graceful_shutdown(stop)
+                }),
+            ),
+            signal,
+        }
+    }
+
+    pub async fn stop(self) {
+        drop(self.signal);
+        ended(self.task).await.unwrap();
+    }
+
+    /// Sends a request without the registry. The response follows on the returned connection.
+    async fn request(&self) -> TcpStream {
+        let mut stream = TcpStream::connect(self.address).await.unwrap();
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+        stream
+    }
+
+    async fn assert_serves(&self) {
+        assert!(response(self.request().await).await.ends_with("hello"));
+    }
+}
+
+async fn ended(task: JoinHandle<Result<(), Error>>) -> Result<(), Error> {
+    timeout(WAIT_TIMEOUT, task).await.unwrap().unwrap()
+}
+
+async fn response(mut stream: TcpStream) -> String {
+    let mut text = String::new();
+    let _closed_or_reset = timeout(WAIT_TIMEOUT, stream.read_to_string(&mut text))
+        .await
+        .unwrap();
+    text
+}
+
+async fn start() -> (FakeRegistry, Client) {
+    let registry = FakeRegistry::start().await.unwrap();
+    let client = Client::new(&registry.endpoint()).unwrap();
+    (registry, client)
+}
+
+fn prices(client: &Client) -> InstanceBuilder {
+    client.instance("prices").group("v1").id("a")
+}
+
+fn hello() -> Router {
+    Router::new().fallback("hello")
+}
+
+/// A handler that meets the test at the barrier when it begins, and again before it ends.
+fn slow_hello() -> (Router, Arc<Barrier>) {
+    let barrier = Arc::new(Barrier::new(2));
+    let in_handler = Arc::clone(&barrier);
+    let handler = move || async move {
+        in_handler.wait().await;
+        in_handler.wait().await;
+        "hello"
+    };
+    (Router::new().route("/", any(handler)), barrier)
+}
+
+fn status(clients: &Clients) -> Option<InstanceStatus> {
+    Some(clients.registration("prices", "a")?.instance.status())
+}
+
+async fn until_status(registry: &FakeRegistry, expected: InstanceStatus) {
+    registry
+        .until("the status", |clients| status(clients) == Some(expected))
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn accepted_socket_has_nagles_algorithm_off() {
+    let (_registry, client) = start().await;
+    let instance = prices(&client)
+        .shutdown_on(pending())
+        .bind(unused_address())
+        .await
+        .unwrap();
+    let _caller = TcpStream::connect(instance.local_addr()).await.unwrap();
+
+    let served = instance.serve(|mut incoming, _| async move {
+        let connection = incoming.next().await.unwrap().unwrap();
+        assert!(connection.socket().nodelay().unwrap());
+        Err("checked")
+    });
+
+    let error = served.await.unwrap_err();
+    assert_eq!(error.to_string(), "the instance cannot serve: checked");
+}
+
+#[tokio::test]
+async fn instance_serves_without_the_registry_and_registers_when_it_returns() {
+    let (mut registry, client) = start().await;
+    registry.stop().await;
+
+    let running = Running::start(prices(&client), hello()).await;
+    running.assert_serves().await;
+
+    registry.restart().await.unwrap();
+    until_status(&registry, InstanceStatus::Ready).await;
+}
+
+#[tokio::test]
+async fn last_call_ends_before_the_instance_deregisters() {
+    let (registry, client) = start().await;
+    let (app, barrier) = slow_hello();
+    let running = Running::start(prices(&client).grace_period(WAIT_TIMEOUT), app).await;
+    until_status(&registry, InstanceStatus::Ready).await;
+    let call = running.request().await;
+    barrier.wait().await;
+
+    drop(running.signal);
+    let is_open = async || TcpStream::connect(running.address).await.is_ok();
+    eventually("the port is closed", is_open, |is_open| !is_open).await;
+    assert_eq!(status(&registry.clients()), Some(InstanceStatus::Draining));
+
+    barrier.wait().await;
+    assert!(response(call).await.ends_with("hello"));
+    ended(running.task).await.unwrap();
+    assert_eq!(status(&registry.clients()), None);
+}
+
+#[tokio::test]
+async fn instance_stops_although_the_registry_and_a_call_hang() {
+    let (registry, client) = start().await;
+    let (app, barrier) = slow_hello();
+    let short = Duration::from_millis(50);
+    let running = Running::start(
+        prices(&client).drain_timeout(short).grace_period(short),
+        app,
+    )
+    .await;
+    until_status(&registry, InstanceStatus::Ready).await;
+    let call = running.request().await;
+    barrier.wait().await;
+
+    registry.set_silent(true);
+    running.stop().await;
+    assert_eq!(response(call).await, "");
+}
+
+#[tokio::test]
+async fn only_the_refusal_of_the_first_registration_stops_the_instance() {
+    let (registry, client) = start().await;
+    registry.renew_every(Duration::from_millis(20));
+    let running = Running::start(prices(&client), hello()).await;
+    until_status(&registry, InstanceStatus::Ready).await;
+
+    registry.refuse_registrations(Some("not today"));
+    registry.expire("prices", "a");
+    registry
+        .until("two refusals", |clients| clients.refused_registrations >= 2)
+        .await
+        .unwrap();
+    running.assert_serves().await;
+
+    let newcomer = Running::start(prices(&client).id("b"), hello()).await;
+    assert_eq!(
+        ended(newcomer.task).await.unwrap_err().to_string(),
+        "not today"
+    );
+
+    registry.refuse_registrations(None);
+    until_status(&registry, InstanceStatus::Ready).await;
+}
+
+#[tokio::test]
+async fn warm_up_that_ends_without_the_registry_still_makes_the_instance_ready() {
+    let (mut registry, client) = start().await;
+    let (warm, warmed) = oneshot::channel();
+    let instance = prices(&client).ready_after(async { warmed.await.unwrap() });
+    let running = Running::start(instance, hello()).await;
+    until_status(&registry, InstanceStatus::Starting).await;
+
+    registry.stop().await;
+    warm.send(()).unwrap();
+    running.assert_serves().await;
+
+    registry.restart().await.unwrap();
+    until_status(&registry, InstanceStatus::Ready).await;
+}
+
+#[tokio::test]
+async fn instance_that_another_program_registers_needs_no_group() {
+    let (registry, client) = start().await;
+    let running = Running::start(client.instance("prices").register(false), hello()).await;
+    running.assert_serves().await;
+    assert_eq!(registry.clients().registrations, []);
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn client_calls_as_its_instance_while_it_has_only_one_release() {
+    let (registry, client) = start().await;
+    let calls_as = async |release: &str| {
+        let is_named = |clients: &Clients| matches!(&clients.callers[..], [caller] if caller.part_of == release);
+        registry
+            .until("the release of the caller", is_named)
+            .await
+            .unwrap();
+    };
+    let _inventory = client.service("inventory").connect_lazy().unwrap();
+    calls_as("").await;
+
+    let _prices = Running::start(prices(&client), hello()).await;
+    calls_as("prices/v1").await;
+
+    let _other = client
+        .register("taxes", "v1", "127.0.0.1:1")
+        .start()
+        .await
+        .unwrap();
+    calls_as("").await;
+}
+
+#[tokio::test]
+async fn list_of_allowed_callers_is_refused_without_tls() {
+    let (_registry, client) = start().await;
+    let error = prices(&client)
+        .allow(|_| false)
+        .bind(unused_address())
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("set TRIMTAB_TLS"), "{error}");
+}
