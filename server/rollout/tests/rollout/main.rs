@@ -14,6 +14,7 @@ mod cases;
 mod decisions;
 mod dependencies;
 mod evidence;
+mod generated;
 mod leader;
 mod metrics;
 mod noisy_service;

@@ -37,8 +37,9 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
             "a worse canary is held. {}",
             context()
         );
-        let can_step_back =
-            registry.check_step_back(after).is_ok() && !after.is_suspicion_overruled;
+        let can_step_back = registry.check_step_back(after).is_ok()
+            && !after.is_suspicion_overruled
+            && !stored_checkpoint(after).is_way_back_broken;
         assert!(
             !(after.finding.cause == Cause::CanarySuspected && can_step_back),
             "a suspected canary is held above its first share. {}",

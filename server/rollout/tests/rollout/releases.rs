@@ -178,7 +178,8 @@ impl Service<'_> {
     }
 }
 
-/// Adds one call, as the client crate and Envoy report it.
+/// Adds the calls of a row, which all have the same latency, as the client crate and Envoy report
+/// them.
 pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str, row: Row) {
     let (group, latency) = (instance.group(), Duration::from_micros(row.sums.micros));
     service
@@ -187,12 +188,13 @@ pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str
         .or_default()
         .add(method, row);
     let of_group = service.groups.entry(Some(group.clone())).or_default();
-    of_group.sticky_calls += u64::from(row.set.is_some());
+    of_group.sticky_calls += row.set.map_or(0, |_| row.sums.calls);
     if row.is_success() {
-        of_group.latencies.count(latency);
+        let each = latency / row.sums.calls as u32;
+        (0..row.sums.calls).for_each(|_| of_group.latencies.count(each));
     }
     let instances = service.instances.entry(group.clone()).or_default();
-    let call = Load::of_status(row.status, 1);
+    let call = Load::of_status(row.status, row.sums.calls);
     for sum in [
         instances.entry(instance.id().clone()).or_default(),
         of_group,

@@ -45,8 +45,8 @@ pub(crate) struct End {
     /// Each share that the canary has had, in percent.
     pub(crate) shares: Vec<u32>,
     pub(crate) notifications: Vec<NotificationKind>,
-    shipped_at: Option<f64>,
-    held_at: Option<f64>,
+    pub(crate) shipped_at: Option<f64>,
+    pub(crate) held_at: Option<f64>,
 }
 
 impl Run {
@@ -183,6 +183,16 @@ impl Run {
         end.shipped_at = end.shipped_at.or((share == 100).then_some(now.minute));
     }
 
+    /// What the rollout has done so far.
+    pub(crate) fn end(&self) -> End {
+        let rollout = self.log.rollout();
+        End {
+            message: rollout.finding.message.clone(),
+            notifications: rollout.notifications.iter().map(|each| each.kind).collect(),
+            ..self.end.clone()
+        }
+    }
+
     /// Runs until the release is rolled back, or until it is done or held after `minutes`. A hold
     /// before the minute 45 is no end, because the rollout may still move.
     pub(crate) fn finish(
@@ -198,11 +208,7 @@ impl Run {
                 state => state == State::Held && moment.minute >= minutes.max(45.0),
             };
             if is_over {
-                return End {
-                    message: rollout.finding.message.clone(),
-                    notifications: rollout.notifications.iter().map(|each| each.kind).collect(),
-                    ..self.end
-                };
+                return self.end();
             }
             let load = calls(&mut self, moment);
             self.add(load);

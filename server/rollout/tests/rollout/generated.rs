@@ -1,0 +1,190 @@
+//! Measures the judge on generated services, whose true harm is known.
+//!
+//! To work on a rule, use other seeds than those of the docs. This prints each rollout, and the
+//! table:
+//!
+//! `TRIMTAB_SIM_FIRST=0 TRIMTAB_SIM_SEEDS=2000 cargo test --release -p trimtab-rollout -- --ignored
+//! --nocapture generated::print`
+
+mod outcome;
+mod service;
+mod traffic;
+
+use std::fs;
+use std::ops::Range;
+
+use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use trimtab_load::summary::median;
+
+use self::outcome::{Outcome, run};
+use self::service::{Effect, Fault, Place, Service};
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/judge.md");
+const HEAD: &str =
+    "| calls/s, about | 0.1 | 1 | 10 | 100 | 1,000 | all |\n|---|--:|--:|--:|--:|--:|--:|\n";
+const COLUMNS: [Range<f64>; 6] = [
+    0.0..0.3,
+    0.3..3.0,
+    3.0..30.0,
+    30.0..300.0,
+    300.0..1e4,
+    0.0..1e4,
+];
+
+/// No rule was tuned on these seeds.
+const SEEDS_OF_THE_DOCS: Range<u64> = 1_000_000..1_005_000;
+
+struct Rollout {
+    seed: u64,
+    service: Service,
+    outcome: Outcome,
+}
+
+/// A row of the table: its name, the rollouts that it is about, and what it says of them.
+struct Row(&'static str, fn(&Rollout) -> bool, Measure);
+
+enum Measure {
+    Part(fn(&Outcome) -> bool),
+    Median(fn(&Outcome) -> Option<f64>),
+}
+
+#[rustfmt::skip]
+const ROWS: &[Row] = {
+    use Measure::{Median, Part};
+    &[
+        Row("any rollout: a move back does lasting harm", |_| true, Part(|outcome| outcome.harmful_move.is_some())),
+        Row("nothing is broken: ships without a hold", Rollout::has_no_trouble, Part(Outcome::has_shipped_without_a_hold)),
+        Row("nothing is broken: minutes until it ships", Rollout::has_no_trouble, Median(|outcome| outcome.end.shipped_at)),
+        Row("healthy release, whatever else is broken: rolled back", Rollout::has_healthy_release, Part(Outcome::is_rolled_back)),
+        Row("fails 30% or more from the start: ships", |rollout| rollout.fails(0.3..2.0), Part(Outcome::has_shipped)),
+        Row("fails 30% or more from the start: rolled back", |rollout| rollout.fails(0.3..2.0), Part(Outcome::is_rolled_back)),
+        Row("fails 30% or more from the start: harmed calls", |rollout| rollout.fails(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
+        Row("fails 2% to 30% from the start: ships", |rollout| rollout.fails(0.02..0.3), Part(Outcome::has_shipped)),
+        Row("slow from the start, also in bursts: ships", Rollout::is_slow, Part(Outcome::has_shipped)),
+        Row("its fault begins later: ends with all calls", Rollout::breaks_later, Part(|outcome| outcome.end.shares.last() == Some(&100))),
+        Row("the control breaks: ships", Rollout::has_broken_control, Part(Outcome::has_shipped)),
+    ]
+};
+
+impl Rollout {
+    fn place(&self) -> Option<Place> {
+        self.service.fault.as_ref().map(|fault| fault.place)
+    }
+
+    fn has_no_trouble(&self) -> bool {
+        self.place().is_none() && !self.outcome.was_overloaded
+    }
+
+    fn has_broken_control(&self) -> bool {
+        self.place() == Some(Place::Control)
+    }
+
+    fn has_healthy_release(&self) -> bool {
+        match self.place() {
+            Some(Place::Canary) => false,
+            Some(Place::Dependency { from_share }) => from_share == 0.0,
+            _ => true,
+        }
+    }
+
+    /// The fault that the canary has from its start.
+    fn first_fault(&self) -> Option<&Fault> {
+        self.service
+            .fault
+            .as_ref()
+            .filter(|fault| fault.place == Place::Canary && fault.minutes.start == 0.0)
+    }
+
+    fn fails(&self, parts: Range<f64>) -> bool {
+        self.first_fault().is_some_and(|fault| match fault.effect {
+            Effect::Errors { part, .. } => parts.contains(&(part * fault.seconds / 60.0)),
+            Effect::Slowness(_) => false,
+        })
+    }
+
+    fn is_slow(&self) -> bool {
+        self.first_fault()
+            .is_some_and(|fault| matches!(fault.effect, Effect::Slowness(_)))
+    }
+
+    fn breaks_later(&self) -> bool {
+        self.place() == Some(Place::Canary) && self.first_fault().is_none()
+    }
+}
+
+fn run_all(seeds: Range<u64>) -> Vec<Rollout> {
+    let run_seed = |seed| {
+        let service = Service::draw(seed);
+        let outcome = run(&service, seed);
+        Rollout {
+            seed,
+            service,
+            outcome,
+        }
+    };
+    seeds.into_par_iter().map(run_seed).collect()
+}
+
+fn table(rollouts: &[Rollout]) -> String {
+    let line = |Row(name, is_about, measure): &Row| {
+        let cells = COLUMNS.map(|rates| {
+            let outcomes: Vec<&Outcome> = rollouts
+                .iter()
+                .filter(|rollout| {
+                    is_about(rollout) && rates.contains(&rollout.service.calls_per_second)
+                })
+                .map(|rollout| &rollout.outcome)
+                .collect();
+            measure.cell(&outcomes)
+        });
+        let count = rollouts.iter().filter(|rollout| is_about(rollout)).count();
+        format!("| {name} ({count} rollouts) | {} |", cells.join(" | "))
+    };
+    ROWS.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+impl Measure {
+    fn cell(&self, outcomes: &[&Outcome]) -> String {
+        match self {
+            Self::Part(holds) => {
+                let count = outcomes.iter().filter(|outcome| holds(outcome)).count();
+                format!("{:.1}%", 100.0 * count as f64 / outcomes.len() as f64)
+            }
+            Self::Median(value) => median(outcomes.iter().filter_map(|outcome| value(outcome)))
+                .map_or("-".to_owned(), |median| format!("{median:.0}")),
+        }
+    }
+}
+
+/// With `TRIMTAB_BLESS=1`, it writes the table.
+#[test]
+#[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
+fn table_in_the_docs_is_that_of_the_generated_services() {
+    let table = table(&run_all(SEEDS_OF_THE_DOCS));
+
+    let page = fs::read_to_string(PAGE).unwrap();
+    let (printed, _) = page.split_once(HEAD).unwrap().1.split_once("\n\n").unwrap();
+    if std::env::var_os("TRIMTAB_BLESS").is_some() {
+        fs::write(PAGE, page.replace(printed, &table)).unwrap();
+    } else {
+        assert_eq!(printed, table);
+    }
+}
+
+#[test]
+#[ignore = "for work on the judge"]
+fn print_each_rollout() {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = number("TRIMTAB_SIM_FIRST", 0);
+    let rollouts = run_all(first..first + number("TRIMTAB_SIM_SEEDS", 100));
+
+    for Rollout {
+        seed,
+        service,
+        outcome,
+    } in &rollouts
+    {
+        println!("{seed} {service:.3?} {outcome:?}");
+    }
+    println!("{HEAD}{}", table(&rollouts));
+}

@@ -1,0 +1,185 @@
+//! Draws a service and its fault from a seed.
+//!
+//! These distributions were fixed before the judge was tuned on them. Do not narrow one to meet an
+//! aim: name the services that miss it in the docs.
+
+use std::ops::Range;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use trimtab_registry::rollout::IfNoData;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Service {
+    pub(crate) calls_per_second: f64,
+    /// The instances of each release at the start.
+    pub(crate) instances: usize,
+    /// The part of one release's capacity that all usual calls need.
+    pub(crate) utilization: f64,
+    /// A machine is faster or slower than the average by up to this part.
+    pub(crate) speed_spread: f64,
+    /// The parts of the calls that usually fail, and that are usually redirected.
+    pub(crate) errors: f64,
+    pub(crate) redirects: f64,
+    /// The part of the calls that are streams, and their length.
+    pub(crate) streams: f64,
+    pub(crate) stream_minutes: f64,
+    /// If it is set, all users are sticky, and one of them makes this part of the calls.
+    pub(crate) heavy_user: Option<f64>,
+    /// If it is set, a new process is slow at first, and fails so many calls.
+    pub(crate) cold_failures: Option<u64>,
+    pub(crate) autoscaler: Autoscaler,
+    pub(crate) peak: Option<Peak>,
+    pub(crate) fault: Option<Fault>,
+    /// For how long the registry has known its calls.
+    pub(crate) minutes_before: u64,
+    pub(crate) if_no_data: IfNoData,
+}
+
+/// When the number of instances follows the load. The new release never gets smaller than at first.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Autoscaler {
+    Never,
+    /// As the docs advise.
+    AfterShipping,
+    Always,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Peak {
+    pub(crate) factor: f64,
+    pub(crate) minutes: Range<f64>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Fault {
+    pub(crate) place: Place,
+    pub(crate) effect: Effect,
+    /// It is active for so many seconds of each minute. A steady fault has 60.
+    pub(crate) seconds: f64,
+    /// They count from the start of the rollout.
+    pub(crate) minutes: Range<f64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Place {
+    Canary,
+    Control,
+    /// The first instance of one release.
+    Machine {
+        is_canary: bool,
+    },
+    /// Both releases, while the canary has at least this share. Above 0, the canary is the cause.
+    Dependency {
+        from_share: f64,
+    },
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Effect {
+    /// This part of the calls gets this status.
+    Errors { part: f64, status: u16 },
+    /// Each call takes so many times as long.
+    Slowness(f64),
+}
+
+impl Service {
+    pub(crate) fn draw(seed: u64) -> Self {
+        let random = &mut SmallRng::seed_from_u64(seed);
+        Self {
+            calls_per_second: log_uniform(random, 0.02..1_000.0),
+            instances: random.random_range(1..=10),
+            utilization: random.random_range(0.1..0.6),
+            speed_spread: random.random_range(0.0..0.1),
+            errors: f64::from(random.random_bool(0.5)) * log_uniform(random, 0.000_5..0.02),
+            redirects: f64::from(random.random_bool(0.5)) * random.random_range(0.0..0.1),
+            streams: f64::from(random.random_bool(0.2)) * random.random_range(0.05..0.5),
+            stream_minutes: random.random_range(1.0..5.0),
+            heavy_user: random
+                .random_bool(0.25)
+                .then(|| random.random_range(0.0..0.2)),
+            cold_failures: random.random_bool(0.4).then(|| random.random_range(0..=3)),
+            autoscaler: match random.random_range(0..100) {
+                0..70 => Autoscaler::Never,
+                70..97 => Autoscaler::AfterShipping,
+                _ => Autoscaler::Always,
+            },
+            peak: random.random_bool(0.4).then(|| Peak::draw(random)),
+            fault: random.random_bool(0.65).then(|| Fault::draw(random)),
+            minutes_before: if random.random_bool(0.8) { 60 } else { 5 },
+            if_no_data: if random.random_bool(0.9) {
+                IfNoData::Hold
+            } else {
+                IfNoData::Continue
+            },
+        }
+    }
+
+    /// The calls that an instance can serve in a second. Even a quiet service has real machines.
+    pub(crate) fn capacity(&self) -> f64 {
+        (self.calls_per_second / self.instances as f64 / self.utilization).max(1.0)
+    }
+
+    pub(crate) fn rate_at(&self, minute: f64) -> f64 {
+        match &self.peak {
+            Some(peak) if peak.minutes.contains(&minute) => peak.factor * self.calls_per_second,
+            _ => self.calls_per_second,
+        }
+    }
+}
+
+impl Peak {
+    fn draw(random: &mut SmallRng) -> Self {
+        let start = random.random_range(0.0..45.0);
+        Self {
+            factor: random.random_range(1.5..3.0),
+            minutes: start..start + random.random_range(3.0..15.0),
+        }
+    }
+}
+
+impl Fault {
+    fn draw(random: &mut SmallRng) -> Self {
+        let place = match random.random_range(0..100) {
+            0..45 => Place::Canary,
+            45..65 => Place::Control,
+            65..80 => Place::Machine {
+                is_canary: random.random(),
+            },
+            80..90 => Place::Dependency { from_share: 0.0 },
+            _ => Place::Dependency {
+                from_share: random.random_range(0.1..1.0),
+            },
+        };
+
+        let effect = if random.random_bool(0.65) {
+            Effect::Errors {
+                part: log_uniform(random, 0.02..2.0).min(1.0),
+                status: if random.random_bool(0.8) { 500 } else { 404 },
+            }
+        } else {
+            Effect::Slowness(log_uniform(random, 2.0..30.0))
+        };
+
+        let start = f64::from(random.random_bool(0.5)) * random.random_range(0.0..30.0);
+        let length = match place {
+            Place::Dependency { from_share: 0.0 } => random.random_range(2.0..15.0),
+            _ => f64::INFINITY,
+        };
+
+        Self {
+            place,
+            effect,
+            seconds: if random.random_bool(0.75) {
+                60.0
+            } else {
+                random.random_range(3.0..20.0)
+            },
+            minutes: start..start + length,
+        }
+    }
+}
+
+fn log_uniform(random: &mut SmallRng, range: Range<f64>) -> f64 {
+    random.random_range(range.start.ln()..range.end.ln()).exp()
+}

@@ -1,0 +1,376 @@
+//! The calls of a generated service, and the true harm that each share of the canary would do.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::table::{Row, Sums};
+use trimtab_proto::calls::Status;
+use trimtab_registry::instance::Instance;
+
+use super::service::{Autoscaler, Effect, Place, Service};
+use crate::cases::{MEDIAN_MS, normal};
+use crate::registry::Log;
+use crate::releases::count;
+use crate::run::Moment;
+
+pub(super) const INTERVAL_SECONDS: f64 = 5.0;
+
+/// A call that takes twice its usual time or more is this part of the harm of a failed one.
+const SLOW_HARM: f64 = 0.1;
+
+/// The calls of one instance, status and interval share at most so many draws of their latency.
+/// That saves time, and makes the latency of a busy service noisier than it would be.
+const DRAWS_MAX: u64 = 16;
+
+/// As in Kubernetes, the autoscaler removes instances after five minutes. New ones need two.
+const SCALE_DOWN_INTERVALS: usize = 60;
+const SCALE_UP_INTERVALS: usize = 24;
+
+pub(super) struct Traffic<'a> {
+    service: &'a Service,
+    random: SmallRng,
+    /// The control, and the canary.
+    releases: [Release; 2],
+    /// The share from which the canary has the heavy user.
+    heavy_bucket: f64,
+}
+
+struct Release {
+    group: &'static str,
+    is_canary: bool,
+    machines: Vec<Machine>,
+    /// The number of instances that the load of each recent interval has needed, the newest first.
+    needed: VecDeque<usize>,
+    /// The open streams, by the interval in which they end.
+    streams: BTreeMap<i64, Vec<(Instance, Row)>>,
+    open_streams: u64,
+}
+
+struct Machine {
+    speed: f64,
+    calls: u64,
+}
+
+/// What an instance does with a call.
+struct Behaviour {
+    /// The part of the calls that fail, and the part of the rest that wrongly gets 404.
+    fails: f64,
+    not_found: f64,
+    slowness: f64,
+}
+
+impl<'a> Traffic<'a> {
+    pub(super) fn new(service: &'a Service, seed: u64) -> Self {
+        let mut random = SmallRng::seed_from_u64(!seed);
+        let mut releases = [("v1", false), ("v2", true)].map(|(group, is_canary)| Release {
+            group,
+            is_canary,
+            machines: (0..service.instances)
+                .map(|_| Machine::new(service, &mut random))
+                .collect(),
+            needed: VecDeque::from([service.instances; SCALE_DOWN_INTERVALS]),
+            streams: BTreeMap::new(),
+            open_streams: 0,
+        });
+        for warm in &mut releases[0].machines {
+            warm.calls = 10_000;
+        }
+
+        Self {
+            service,
+            heavy_bucket: random.random(),
+            random,
+            releases,
+        }
+    }
+
+    /// The part of all calls that would be harmed at this moment, on average over a minute.
+    pub(super) fn harm(&self, at: Moment) -> f64 {
+        let active = self
+            .service
+            .fault
+            .as_ref()
+            .map_or(0.0, |fault| fault.seconds / 60.0);
+
+        let mut harmed = 0.0;
+        for release in &self.releases {
+            for machine in 0..release.machines.len() {
+                let harm = |is_active| self.behaviour(release, machine, at, is_active).harm();
+                harmed +=
+                    self.load(release, at) * (active * harm(true) + (1.0 - active) * harm(false));
+            }
+        }
+        harmed / self.service.rate_at(at.minute)
+    }
+
+    /// The parts of all calls that a release gets from the heavy user, and from all others.
+    fn parts(&self, release: &Release, share: f64) -> [f64; 2] {
+        let heavy = self.service.heavy_user.unwrap_or(0.0);
+        let has_heavy = (self.heavy_bucket < share) == release.is_canary;
+        let share = if release.is_canary {
+            share
+        } else {
+            1.0 - share
+        };
+        [heavy * f64::from(has_heavy), (1.0 - heavy) * share]
+    }
+
+    /// The calls that each instance of a release gets in a second.
+    fn load(&self, release: &Release, at: Moment) -> f64 {
+        let [heavy, others] = self.parts(release, at.share);
+        (heavy + others) * self.service.rate_at(at.minute) / release.machines.len() as f64
+    }
+
+    /// `is_active` says whether the call falls into a burst of the fault.
+    fn behaviour(
+        &self,
+        release: &Release,
+        machine: usize,
+        at: Moment,
+        is_active: bool,
+    ) -> Behaviour {
+        // Calls queue as an instance nears its capacity, and it refuses those beyond it.
+        let speed = release.machines[machine].speed;
+        let utilization = self.load(release, at) / (self.service.capacity() * speed);
+        let mut behaviour = Behaviour {
+            fails: 1.0 - (1.0 - self.service.errors) / utilization.max(1.0),
+            not_found: 0.0,
+            slowness: 1.0 / speed / (1.0 - utilization.min(0.97).powi(3)),
+        };
+
+        let Some(fault) = &self.service.fault else {
+            return behaviour;
+        };
+        let is_here = match fault.place {
+            Place::Canary => release.is_canary,
+            Place::Control => !release.is_canary,
+            Place::Machine { is_canary } => release.is_canary == is_canary && machine == 0,
+            Place::Dependency { from_share } => at.share >= from_share,
+        };
+        if is_here && is_active && fault.minutes.contains(&at.minute) {
+            match fault.effect {
+                Effect::Errors { part, status: 404 } => behaviour.not_found = part,
+                Effect::Errors { part, .. } => behaviour.fails += (1.0 - behaviour.fails) * part,
+                Effect::Slowness(factor) => behaviour.slowness *= factor,
+            }
+        }
+        behaviour
+    }
+
+    /// The calls that end in the next interval.
+    pub(super) fn interval(&mut self, log: &Log, at: Moment) -> ServiceLoad {
+        let now = (at.minute * 60.0 / INTERVAL_SECONDS).round() as i64;
+        let second = (now as f64 * INTERVAL_SECONDS).rem_euclid(60.0);
+        let burst = self
+            .service
+            .fault
+            .as_ref()
+            .map_or(0.0, |fault| fault.seconds);
+        let active_seconds = (burst - second).clamp(0.0, INTERVAL_SECONDS);
+
+        let mut load = ServiceLoad::default();
+        for side in 0..2 {
+            let instances = log.group(self.releases[side].group);
+            for (machine, instance) in instances.iter().enumerate() {
+                let mut rows = self.calls(side, machine, at, true, active_seconds);
+                rows.extend(self.calls(
+                    side,
+                    machine,
+                    at,
+                    false,
+                    INTERVAL_SECONDS - active_seconds,
+                ));
+                for row in rows {
+                    if row.is_success() && self.random.random_bool(self.service.streams) {
+                        let seconds =
+                            60.0 * self.service.stream_minutes * self.random.random_range(0.8..1.2);
+                        self.releases[side].open_stream(instance, row, now, seconds);
+                    } else {
+                        count(&mut load, instance, "GET /items", row);
+                    }
+                }
+            }
+            self.releases[side].report_streams(&mut load, now);
+        }
+        load
+    }
+
+    /// The calls that begin at one instance within some seconds.
+    fn calls(
+        &mut self,
+        side: usize,
+        machine: usize,
+        at: Moment,
+        is_active: bool,
+        seconds: f64,
+    ) -> Vec<Row> {
+        let release = &self.releases[side];
+        let expected = self.load(release, at) * seconds;
+        if expected == 0.0 {
+            return Vec::new();
+        }
+
+        let behaviour = self.behaviour(release, machine, at, is_active);
+        let [heavy, others] = self.parts(release, at.share);
+        let served = (1.0 - behaviour.fails) * (1.0 - behaviour.not_found);
+        let statuses = [
+            (Status::OK, served * (1.0 - self.service.redirects)),
+            (Status::http(302), served * self.service.redirects),
+            (
+                Status::http(404),
+                (1.0 - behaviour.fails) * behaviour.not_found,
+            ),
+            (Status::http(500), behaviour.fails),
+        ];
+
+        let machine = &mut self.releases[side].machines[machine];
+        let mut rows = Vec::new();
+        for (status, part) in statuses {
+            let mut left = poisson(&mut self.random, expected * part);
+            let batch = left.div_ceil(DRAWS_MAX);
+            while left > 0 {
+                let fails_cold = Some(machine.calls) < self.service.cold_failures;
+                let calls = if fails_cold { 1 } else { batch.min(left) };
+                let ms = MEDIAN_MS
+                    * behaviour.slowness
+                    * machine.coldness(self.service)
+                    * (0.5 * normal(&mut self.random)).exp();
+                let is_heavy = self.random.random_bool(heavy / (heavy + others));
+                let set = if is_heavy {
+                    0
+                } else {
+                    self.random.random_range(0..10)
+                };
+
+                rows.push(Row {
+                    status: if fails_cold {
+                        Status::http(503)
+                    } else {
+                        status
+                    },
+                    set: self.service.heavy_user.and(Some(set)),
+                    sums: Sums {
+                        calls,
+                        micros: calls * (1e3 * ms) as u64,
+                        body_micros: 0,
+                        bytes: 300 * calls,
+                    },
+                });
+                machine.calls += calls;
+                left -= calls;
+            }
+        }
+        rows
+    }
+
+    /// Lets the autoscaler act on the load of one interval.
+    pub(super) fn scale(&mut self, log: &mut Log, at: Moment) {
+        let service = self.service;
+        match service.autoscaler {
+            Autoscaler::Never => return,
+            Autoscaler::AfterShipping if at.shipped_for.is_none() => return,
+            _ => {}
+        }
+
+        for side in 0..2 {
+            let [heavy, others] = self.parts(&self.releases[side], at.share);
+            let load = (heavy + others) * service.rate_at(at.minute) / service.calls_per_second;
+            let release = &mut self.releases[side];
+            let least = if release.is_canary {
+                service.instances
+            } else {
+                1
+            };
+            let needed = (load * service.instances as f64 - 1e-6).ceil() as usize;
+            release.needed.pop_back();
+            release.needed.push_front(needed.clamp(least, 10));
+
+            while release
+                .needed
+                .iter()
+                .all(|needed| *needed < release.machines.len())
+            {
+                release.machines.pop();
+                let id = format!("{}-{}", release.group, release.machines.len());
+                log.remove(&id, None);
+            }
+            while release
+                .needed
+                .range(..SCALE_UP_INTERVALS)
+                .all(|needed| *needed > release.machines.len())
+            {
+                log.register("s", release.group, release.machines.len());
+                release
+                    .machines
+                    .push(Machine::new(service, &mut self.random));
+            }
+        }
+    }
+}
+
+impl Release {
+    fn open_stream(&mut self, instance: &Instance, mut row: Row, now: i64, seconds: f64) {
+        row.sums.body_micros = row.sums.calls * (1e6 * seconds) as u64;
+        self.open_streams += row.sums.calls;
+        let end = now + (seconds / INTERVAL_SECONDS) as i64;
+        self.streams
+            .entry(end)
+            .or_default()
+            .push((instance.clone(), row));
+    }
+
+    /// A caller reports a stream as a call when it ends, and as a call in flight until then.
+    fn report_streams(&mut self, load: &mut ServiceLoad, now: i64) {
+        for (instance, row) in self.streams.remove(&now).unwrap_or_default() {
+            self.open_streams -= row.sums.calls;
+            count(load, &instance, "GET /events", row);
+        }
+
+        let group = load.groups.entry(self.group.parse().ok()).or_default();
+        group.time_in_flight = Duration::from_secs_f64(INTERVAL_SECONDS * self.open_streams as f64)
+            + group.latency_total;
+    }
+}
+
+impl Machine {
+    fn new(service: &Service, random: &mut SmallRng) -> Self {
+        Self {
+            speed: 1.0 + service.speed_spread * random.random_range(-1.0..1.0),
+            calls: 0,
+        }
+    }
+
+    /// How many times as long its next call takes, because its caches are still empty.
+    fn coldness(&self, service: &Service) -> f64 {
+        match service.cold_failures {
+            Some(_) => 1.0 + 4.0 * (-(self.calls as f64) / 5.0).exp(),
+            None => 1.0,
+        }
+    }
+}
+
+impl Behaviour {
+    fn harm(&self) -> f64 {
+        let served = (1.0 - self.fails) * (1.0 - self.not_found);
+        1.0 - served + served * SLOW_HARM * f64::from(self.slowness >= 2.0)
+    }
+}
+
+/// Draws from the Poisson distribution: by Knuth's method, or for a large mean from the normal one.
+fn poisson(random: &mut SmallRng, mean: f64) -> u64 {
+    if mean > 30.0 {
+        return (mean + mean.sqrt() * normal(random)).round() as u64;
+    }
+
+    let limit = (-mean).exp();
+    let mut product: f64 = random.random();
+    let mut count = 0;
+    while product > limit {
+        product *= random.random::<f64>();
+        count += 1;
+    }
+    count
+}
