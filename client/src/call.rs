@@ -158,6 +158,11 @@ pub(crate) fn call(
 
 impl Call {
     async fn run(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
+        // No instance could answer in time, so none may be blamed for this call.
+        if self.limit.is_some_and(|limit| limit.after.is_zero()) {
+            return Err(self.deadline_exceeded());
+        }
+
         self.options.retry.deposit();
         self.channel
             .count_if_unreachable(Some(&self.head), &self.affinity);

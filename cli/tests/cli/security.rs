@@ -58,7 +58,7 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
         "trimtab switch",
         "spiffe://trimtab/service/catalog",
         "operator/NAME",
-        "--tls DIR",
+        "Set TRIMTAB_TLS",
     ] {
         assert!(refused.stderr.contains(part), "{part}: {}", refused.stderr);
     }

@@ -42,6 +42,9 @@ impl Deadline {
     }
 
     /// Returns the deadline of a received request, from its header `grpc-timeout`.
+    ///
+    /// Use it only for callers that you trust. A timeout counts as a failure of the instance, so a
+    /// visitor with tiny deadlines could get healthy instances ejected.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         grpc_timeout(headers).map(Self::after)
     }

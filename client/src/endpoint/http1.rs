@@ -20,13 +20,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
 use crate::endpoint::failure::Failure;
-use crate::endpoint::open_connections::{Counted, are_too_many};
+use crate::endpoint::open_connections::{Counted, are_at_limit, are_too_many};
 use crate::error::with_causes;
 use crate::tls::ClientStream;
 
 /// A connection is closed after this time without a call. Many servers and proxies do that after
 /// a minute, and a request that is sent just then fails.
 const IDLE_MAX: Duration = Duration::from_secs(50);
+
+/// Each endpoint may have so many connections, however many the others have.
+const CONNECTIONS_RESERVED: usize = 8;
 
 /// The connections to one endpoint.
 #[derive(Default)]
@@ -40,6 +43,7 @@ struct State {
     idle: Vec<(Connection, Instant)>,
     /// The tasks that read and write. Dropping them closes their connections.
     tasks: JoinSet<hyper::Result<()>>,
+    answered_at: Option<Instant>,
     is_closed: bool,
 }
 
@@ -63,6 +67,17 @@ impl Pool {
             }
         }
         None
+    }
+
+    /// Whether another connection may be opened. Without a limit, the calls to one frozen service
+    /// would use up the files of this process.
+    pub(crate) fn has_room(&self) -> bool {
+        !are_at_limit() || self.state.lock().tasks.len() < CONNECTIONS_RESERVED
+    }
+
+    /// Whether a response has arrived since this time.
+    pub(crate) fn has_answered_since(&self, time: Instant) -> bool {
+        self.state.lock().answered_at > Some(time)
     }
 
     /// Starts HTTP on a new connection.
@@ -93,11 +108,16 @@ impl Pool {
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, Failure> {
         to_origin_form(&mut request);
-        let mut response = connection
-            .sender
-            .try_send_request(request)
-            .await
-            .map_err(|error| Failure::from_hyper(error, Version::HTTP_11))?;
+        let mut response = match connection.sender.try_send_request(request).await {
+            Ok(response) => response,
+            Err(error) => {
+                // A NAT or a restart may have ended the older idle connections too, without a
+                // notice. The retry must not fail on one of them.
+                self.state.lock().idle.clear();
+                return Err(Failure::from_hyper(error, Version::HTTP_11));
+            }
+        };
+        self.state.lock().answered_at = Some(Instant::now());
 
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             response.extensions_mut().insert(connection.closed);

@@ -21,6 +21,11 @@ pub(crate) fn are_too_many() -> bool {
     OPEN.load(Ordering::Relaxed) >= *CONNECTIONS_MAX
 }
 
+/// Whether connections to instances use half of the files of this process.
+pub(crate) fn are_at_limit() -> bool {
+    OPEN.load(Ordering::Relaxed) >= CONNECTIONS_MAX.saturating_mul(2)
+}
+
 /// Counts one connection until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Counted(());

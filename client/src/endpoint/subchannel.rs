@@ -219,10 +219,9 @@ impl Subchannel {
         let connection = match connected {
             Ok(connection) => connection,
             Err(reason) => {
-                self.report_unreachable();
                 return Err(Failure {
                     outcome: Outcome::NotSent,
-                    reason,
+                    reason: format!("the request was not sent: {reason}"),
                     unsent: Some(request.into_body()),
                 });
             }
@@ -242,10 +241,19 @@ impl Subchannel {
         &self,
         context: &ConnectionContext,
     ) -> Result<http1::Connection, String> {
-        let stream = self
-            .limit_attempt(context, self.connect_tls(context))
-            .await?;
-        self.http1.open(stream).await
+        if !self.http1.has_room() {
+            return Err(
+                "this process has too many open calls for its limit of open files".to_owned(),
+            );
+        }
+
+        let began = Instant::now();
+        let connected = self.limit_attempt(context, self.connect_tls(context)).await;
+        // A busy server with a short accept queue drops some connections, and still serves.
+        if connected.is_err() && !self.http1.has_answered_since(began) {
+            self.report_unreachable();
+        }
+        self.http1.open(connected?).await
     }
 
     /// Runs an attempt to connect, within the limits for its time and for concurrent attempts.

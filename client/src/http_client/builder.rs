@@ -77,6 +77,9 @@ impl HttpBuilder {
     ///
     /// # Errors
     /// As [`build_service`](Self::build_service), and as reqwest's `ClientBuilder::build`.
+    ///
+    /// # Panics
+    /// As reqwest does with its feature `rustls-no-provider`, if no provider is installed yet.
     #[cfg(feature = "reqwest")]
     pub fn build_reqwest(self) -> Result<HttpClient, Error> {
         HttpClient::new(self.build_service()?)

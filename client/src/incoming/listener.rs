@@ -14,7 +14,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -54,6 +54,7 @@ pub struct Incoming {
     by_identity: OpenConnections,
     /// The end of the [`ERROR_PAUSE`] after the last attempt to accept, if that has failed.
     pause: Option<Pin<Box<Sleep>>>,
+    next_warning: Instant,
 }
 
 /// How an instance serves TLS.
@@ -89,6 +90,7 @@ impl Incoming {
             begun: VecDeque::new(),
             by_identity: OpenConnections::new(*FILES - *FILES / 4),
             pause: None,
+            next_warning: Instant::now(),
         }
     }
 
@@ -112,17 +114,34 @@ impl Incoming {
             match finished {
                 Ok(Ok((connection, evict))) => match &connection.caller().identity {
                     Some(identity) if !self.by_identity.admit(identity, evict) => {
-                        tracing::debug!(%identity, "connection refused: this identity has too many");
+                        self.log_refusal(&io::Error::other(format!(
+                            "{identity} has too many connections"
+                        )));
                     }
                     _ => return Poll::Ready(connection),
                 },
-                Ok(Err(error)) => tracing::debug!(%error, "connection refused"),
+                Ok(Err(error)) => self.log_refusal(&error),
                 Err(error) => tracing::debug!(%error, "handshake stopped"),
             }
         }
 
         // No handshake is under way. The next socket wakes this task.
         Poll::Pending
+    }
+
+    /// Warns at most once a minute, because any process can cause a refusal.
+    fn log_refusal(&mut self, error: &io::Error) {
+        // A TCP health check connects, and closes the connection at once.
+        let is_check = matches!(
+            error.kind(),
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+        );
+        if is_check || Instant::now() < self.next_warning {
+            tracing::debug!(%error, "a caller was refused");
+        } else {
+            tracing::warn!(%error, "a caller was refused");
+            self.next_warning = Instant::now() + Duration::from_secs(60);
+        }
     }
 
     fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<(TcpStream, SocketAddr)> {
@@ -272,7 +291,7 @@ mod tests {
         let mut incoming = Incoming::new(listener, None);
 
         tokio::time::pause();
-        let started = tokio::time::Instant::now();
+        let started = Instant::now();
         timeout(ERROR_PAUSE * 3, incoming.next()).await.unwrap_err();
         assert!(incoming.pause.unwrap().deadline() >= started + ERROR_PAUSE * 3);
     }

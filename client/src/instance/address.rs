@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use http::uri::Authority;
+
 use crate::error::Error;
 
 /// Returns the `host:port` at which callers reach a listener. `host` is the configured one, with
@@ -16,8 +18,7 @@ pub(super) fn advertised(
         None => listener.ip(),
         Some(host) => match host.trim_matches(['[', ']']).parse::<IpAddr>() {
             Ok(ip) => ip,
-            Err(_) if host.contains(':') => return Ok(host.to_owned()),
-            Err(_) => return Ok(format!("{host}:{port}")),
+            Err(_) => return named(listener, host),
         },
     };
 
@@ -45,6 +46,24 @@ pub(super) fn advertised(
     Ok(SocketAddr::new(ip, port).to_string())
 }
 
+/// Returns the address for a host that is a name, or that has its own port.
+fn named(listener: SocketAddr, host: &str) -> Result<String, Error> {
+    let authority: Authority = host.parse().map_err(|_| {
+        Error::invalid(format!(
+            "TRIMTAB_HOST or InstanceBuilder::host is {host:?}; write HOST or HOST:PORT"
+        ))
+    })?;
+
+    // This is no error, because the name may be a local one, or the port that of a proxy.
+    if listener.ip().is_loopback() && authority.host() != "localhost" {
+        tracing::warn!(%listener, host, "the instance listens only on loopback, so callers may not reach it");
+    }
+    Ok(match authority.port() {
+        Some(_) => host.to_owned(),
+        None => format!("{host}:{}", listener.port()),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,6 +80,7 @@ mod tests {
             ("0.0.0.0:80", Some("web-1:81"), false, Some("web-1:81")),
             ("[::]:80", Some("fd00::1"), false, Some("[fd00::1]:80")),
             ("[::]:80", Some("[fd00::1]:81"), false, Some("[fd00::1]:81")),
+            ("0.0.0.0:80", Some("http://web-1"), false, None),
             ("127.0.0.1:80", Some("192.0.2.1"), true, None),
         ] {
             let found = advertised(listener.parse().unwrap(), host, is_local);

@@ -129,8 +129,8 @@ impl InstanceBuilder {
 
     /// Whether the instance serves TLS, and accepts only callers with a certificate. Default: the
     /// environment variable `TRIMTAB_SERVES_TLS`, which `trimtab run` sets. Without it, an instance
-    /// serves TLS if its client has a certificate and it registers itself, because callers learn of
-    /// TLS from the registration.
+    /// serves TLS if its client has a certificate. If it has one and does not register itself, one
+    /// of the two must be set, because callers learn of TLS from the registration.
     ///
     /// While the replicas allow plain text, a registered instance without [`allow`](Self::allow)
     /// does so too. So a running system can move to TLS in any order.
@@ -147,7 +147,8 @@ impl InstanceBuilder {
     }
 
     /// Runs `warm_up` beside the server, for example to fill a cache. Until it returns, the
-    /// instance is registered as STARTING and gets no calls.
+    /// instance is registered as STARTING and gets no calls. So the instance must
+    /// [`register`](Self::register) itself.
     pub fn ready_after(mut self, warm_up: impl Future<Output = ()> + Send + 'static) -> Self {
         self.warm_up = Some(Box::pin(warm_up));
         self.registered_with(RegistrationBuilder::starting)
@@ -217,12 +218,17 @@ impl InstanceBuilder {
                     .tls(tls.is_some())
                     .prepare()?,
             )
+        } else if self.warm_up.is_some() {
+            return Err(Error::invalid(
+                "InstanceBuilder::ready_after cannot hold calls back, because another program \
+                 registers this instance; warm up before bind()",
+            ));
         } else {
             if self.has_registration_settings {
                 tracing::warn!(
                     service,
-                    "the instance does not register itself, so its host, id, capacity, metadata \
-                     and readiness are those that the registering program sets"
+                    "the instance does not register itself, so its host, id, capacity and \
+                     metadata are those that the registering program sets"
                 );
             }
             None
@@ -243,8 +249,16 @@ impl InstanceBuilder {
     /// Returns how the instance serves TLS. `None`: it serves plain text.
     fn server_tls(&self, registers: bool) -> Result<Option<ServerTls>, Error> {
         let credentials = self.client.credentials();
-        let serves_tls = setting(self.serves_tls, environment::SERVES_TLS)?
-            .unwrap_or(registers && credentials.is_some());
+        let serves_tls = match setting(self.serves_tls, environment::SERVES_TLS)? {
+            Some(serves_tls) => serves_tls,
+            None if registers || credentials.is_none() => credentials.is_some(),
+            None => {
+                return Err(Error::invalid(
+                    "the instance has a certificate, but another program tells its callers whether \
+                     to use TLS; set TRIMTAB_SERVES_TLS or InstanceBuilder::tls to true or false",
+                ));
+            }
+        };
         if !serves_tls && self.allow.is_none() {
             return Ok(None);
         }

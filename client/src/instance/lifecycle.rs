@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tower::BoxError;
@@ -175,21 +175,18 @@ async fn run_until_drained(
     stop: impl Future<Output = ()>,
     drain_timeout: Duration,
 ) -> Result<(), Error> {
-    let becoming_ready = async {
-        if let Some(warm_up) = warm_up {
-            warm_up.await;
-            OptionFuture::from(registration.map(set_ready)).await;
-        }
-        pending().await
-    };
     let Some(registration) = registration else {
-        tokio::select! {
-            () = stop => {}
-            () = becoming_ready => {}
-        }
+        stop.await;
         return Ok(());
     };
 
+    let becoming_ready = async {
+        if let Some(warm_up) = warm_up {
+            warm_up.await;
+            set_ready(registration).await;
+        }
+        pending().await
+    };
     let mut registering = pin!(registration.register_within(NO_LIMIT).fuse());
     tokio::select! {
         Err(refusal) = &mut registering => return Err(refusal),

@@ -12,7 +12,6 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
 use trimtab_tests::instance::Instance;
 
 use crate::registry::Registry;
-use crate::watching::connect_in_paused_time;
 use crate::watching::{call, plain};
 
 fn caching(dir: &Path, registry: &Registry) -> Client {
@@ -49,6 +48,17 @@ async fn earlier_life(dir: &Path, instances: &[Instance]) -> Registry {
 
 fn is(balancer: &Balancer, revision: u64, source: ViewSource) -> bool {
     balancer.revision() == revision && balancer.source() == Some(source)
+}
+
+/// A pick waits for the first view far longer than the client needs to read its cache.
+async fn assert_has_no_view(client: &Client) {
+    let picker = client.service("catalog").connect_picker_lazy().unwrap();
+    let error = picker.pick().await.unwrap_err();
+    assert!(matches!(error, Error::NoInstance { .. }), "{error}");
+    assert!(
+        error.to_string().contains("has not answered yet"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -109,12 +119,7 @@ async fn view_of_the_registry_replaces_the_cached_one() {
     until("the deletion of the cached view", || !is_kept(dir.path())).await;
     registry.kill();
     let client = caching(dir.path(), &registry);
-    let service = client.service("catalog");
-    let nothing = connect_in_paused_time(service).await;
-    assert!(
-        matches!(nothing, Err(Error::Deadline { .. })),
-        "{nothing:?}"
-    );
+    assert_has_no_view(&client).await;
 }
 
 #[tokio::test]
@@ -194,12 +199,7 @@ async fn damaged_cache_file_fails_no_start() {
     for bytes in bad {
         fs::write(&path, bytes).unwrap();
         let client = caching(dir.path(), &registry);
-        let service = client.service("catalog");
-        let nothing = connect_in_paused_time(service).await;
-        assert!(
-            matches!(nothing, Err(Error::Deadline { .. })),
-            "{nothing:?}"
-        );
+        assert_has_no_view(&client).await;
     }
     // The client uses the view of the registry, and replaces the damaged file.
     registry.restart();
@@ -219,12 +219,7 @@ async fn cache_of_another_registry_is_neither_used_nor_removed() {
     let mut elsewhere = Registry::start();
     elsewhere.kill();
     let client = caching(dir.path(), &elsewhere);
-    let service = client.service("catalog");
-    let nothing = connect_in_paused_time(service).await;
-    assert!(
-        matches!(nothing, Err(Error::Deadline { .. })),
-        "{nothing:?}"
-    );
+    assert_has_no_view(&client).await;
     let kept = files(dir.path()).pop().unwrap();
     elsewhere.state.cluster.store(8, Ordering::SeqCst);
     elsewhere.state.publish(plain(3, &v1));

@@ -263,6 +263,24 @@ async fn time_limit_covers_the_headers_and_the_body() {
 }
 
 #[tokio::test]
+async fn call_without_time_left_is_not_blamed_on_an_instance() {
+    let catalog = Catalog::start(&[("v1", says("ok").route("/hang", get(pending::<()>)))]).await;
+    text(catalog.http.get(URL)).await;
+
+    let late = catalog
+        .http
+        .get(format!("{URL}hang"))
+        .extension(Deadline::after(Duration::ZERO));
+    assert!(late.send().await.unwrap_err().is_timeout());
+
+    text(catalog.http.get(URL)).await;
+    let reported = catalog.registry.until("two calls", |clients| {
+        clients.load("catalog", "v1").calls >= 2
+    });
+    assert_eq!(reported.await.unwrap().load("catalog", "v1").errors, 0);
+}
+
+#[tokio::test]
 async fn what_cannot_take_effect_is_refused() {
     let Catalog { client, http, .. } = &Catalog::start(&[("v1", says("ok"))]).await;
     for (request, expected) in [

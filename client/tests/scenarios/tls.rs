@@ -151,6 +151,22 @@ async fn caller_without_certificate_is_told_what_to_set() {
     assert!(failed.message().contains("set TRIMTAB_TLS"), "{failed}");
 }
 
+#[tokio::test]
+async fn unregistered_instance_with_a_certificate_does_not_serve_plain_text_by_default() {
+    let certificates = Certificates::default();
+    let client = Client::builder()
+        .tls_dir(certificates.of("service/catalog"))
+        .build()
+        .unwrap();
+    let error = client
+        .instance("catalog")
+        .register(false)
+        .bind(unused_address())
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("TRIMTAB_SERVES_TLS"), "{error}");
+}
+
 /// Whether the TLS handshake between the instance and a client with the certificate in `directory`
 /// succeeds.
 async fn accepts(instance: &SecureInstance, directory: &Path) -> bool {

@@ -32,16 +32,6 @@ pub async fn call(balancer: &Balancer) {
         .unwrap();
 }
 
-/// Connects without a registry, and skips the wait for it. The test must have only one thread.
-pub async fn connect_in_paused_time(
-    service: trimtab_client::BalancerBuilder,
-) -> Result<Balancer, Error> {
-    tokio::time::pause();
-    let connected = service.connect().await;
-    tokio::time::resume();
-    connected
-}
-
 #[tokio::test]
 async fn each_view_is_acknowledged_once_it_is_used() {
     let registry = Registry::start();
@@ -240,9 +230,7 @@ async fn unreachable_registry_is_named_when_the_start_times_out() {
     let mut registry = Registry::start();
     registry.kill();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let error = connect_in_paused_time(client.service("catalog"))
-        .await
-        .unwrap_err();
+    let error = client.service("catalog").connect().await.unwrap_err();
     assert!(matches!(error, Error::Deadline { .. }), "{error}");
     assert!(error.to_string().contains(&registry.endpoint()), "{error}");
     let later = client.service("catalog").wait_for_ready(true);

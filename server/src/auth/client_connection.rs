@@ -346,7 +346,7 @@ impl ClientConnection {
         match &self.subject {
             Subject::Role(Role::Service(own)) if **own != *service.as_str() => {
                 let message = format!(
-                    "{} may register instances of {own}, not of {service}. Use another certificate: --tls DIR",
+                    "{} may register instances of {own}, not of {service}. Set TRIMTAB_TLS to the directory of another certificate",
                     self.name()
                 );
                 Err(self.refusal("Registration", Some(service.as_str()), message))
@@ -390,7 +390,7 @@ impl ClientConnection {
         match &self.subject {
             Subject::Role(Role::Source(own)) if **own != *source => {
                 let message = format!(
-                    "{} may set the instances of source {own}, not of {}. Use another certificate: --tls DIR",
+                    "{} may set the instances of source {own}, not of {}. Set TRIMTAB_TLS to the directory of another certificate",
                     self.name(),
                     chosen_name(source)
                 );
@@ -452,7 +452,7 @@ impl ClientConnection {
         if self.is_user {
             "Ask for a group with that role"
         } else {
-            "Use another certificate: --tls DIR"
+            "Set TRIMTAB_TLS to the directory of another certificate"
         }
     }
 

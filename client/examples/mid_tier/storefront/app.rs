@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, HeaderName, StatusCode};
+use axum::http::{HeaderName, StatusCode};
 use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::{TryFutureExt, TryStreamExt};
@@ -16,8 +16,8 @@ use trimtab_client::{Balancer, Client, Deadline, Error};
 use trimtab_proto::demo::v1::inventory_client::InventoryClient;
 use trimtab_proto::demo::v1::{GetUnitsRequest, WatchUnitsRequest};
 
-/// The time for a request whose caller has sent no deadline.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for all calls of one request.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 struct Dependencies {
@@ -45,13 +45,12 @@ pub(crate) fn router(client: &Client) -> Result<Router, Error> {
         .with_state(Dependencies { inventory, http }))
 }
 
-#[tracing::instrument(skip(dependencies, headers))]
+#[tracing::instrument(skip(dependencies))]
 async fn item(
     State(mut dependencies): State<Dependencies>,
     Path(item_id): Path<u64>,
-    headers: HeaderMap,
 ) -> Result<Json<Item>, StatusCode> {
-    let deadline = Deadline::from_headers(&headers).unwrap_or(Deadline::after(TIMEOUT));
+    let deadline = Deadline::after(TIMEOUT);
 
     let (units, cents) = tokio::try_join!(
         units(&mut dependencies.inventory, item_id, deadline).map_err(failed),

@@ -25,7 +25,7 @@ async fn dependencies_that_hang_give_504_at_the_deadline() -> Result<(), BoxErro
     }
     let storefront = app::router(&Client::new(&registry.endpoint())?)?;
 
-    let request = Request::get("/items/7").header("grpc-timeout", "200m");
+    let request = Request::get("/items/7");
     let response = storefront.oneshot(request.body(Body::empty())?).await?;
     assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
     Ok(())
