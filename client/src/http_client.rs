@@ -37,6 +37,21 @@
 //!
 //! An upgraded connection, such as a WebSocket, is a call in flight until it is closed, and a
 //! teardown waits for it. A time limit applies only until the upgrade.
+//!
+//! ```no_run
+//! # use trimtab_client::{Error, http_client::HttpClient};
+//! # async fn open(http: HttpClient, key: String) -> Result<(), Error> {
+//! let request = http
+//!     .get("http://chat.trimtab/ws")
+//!     .header("connection", "upgrade")
+//!     .header("upgrade", "websocket")
+//!     .header("sec-websocket-version", "13")
+//!     .header("sec-websocket-key", key);
+//! // Pass it to `WebSocketStream::from_raw_socket` of tokio-tungstenite.
+//! let socket = request.send().await?.upgrade().await?;
+//! # Ok(())
+//! # }
+//! ```
 
 mod builder;
 #[cfg(feature = "reqwest")]

@@ -1,5 +1,10 @@
 //! The cryptography of all connections.
 
+#![allow(
+    deprecated,
+    reason = "rustls advises against `ring`, but the program has chosen it"
+)]
+
 use std::sync::{Arc, LazyLock};
 
 use rustls::crypto::CryptoProvider;

@@ -44,9 +44,9 @@ or if the group was called within --quiet. --force overrules these checks, excep
 weight. If the service has only this group, --force overrules that too, and ends the service.
 
 For long streams, use --end-streams-after 10m instead of --force. The group then gets no new calls.
-Its instances stop when their last call has ended, after 10 minutes at the latest. You may interrupt
-the command: the registry does the work. `trimtab status` shows the calls in flight. To change the
-time, repeat the command with another one.
+Its instances are told to stop when their last call has ended, after 10 minutes at the latest. Their
+own grace period follows. You may interrupt the command: the registry does the work.
+`trimtab status` shows the calls in flight. To change the time, repeat the command with another one.
 
 Examples:
   trimtab teardown catalog v41

@@ -214,8 +214,8 @@ fn service_name(uri: &Uri) -> Result<String, Error> {
     let problem = if !host.ends_with(SUFFIX) {
         "it is no service; write http://SERVICE.trimtab/, and use another client for other hosts"
     } else if uri.scheme() != Some(&Scheme::HTTP) {
-        "the registry decides about TLS; write http://, and use BalancerBuilder::identity to \
-         require TLS"
+        "write http://, also for a WebSocket or TLS. The registry decides about TLS, and \
+         BalancerBuilder::identity can require it"
     } else if uri
         .authority()
         .is_some_and(|authority| authority.as_str().len() > host.len())

@@ -98,7 +98,7 @@ impl TeardownCheck<'_> {
         }
         let warning = in_flight.map(|in_flight| {
             format!(
-                "group {group} has {in_flight}. Its instances stop when these calls have ended, after {} s at the latest, also if you interrupt this command",
+                "group {group} has {in_flight}. Its instances are told to stop when these calls have ended, after {} s at the latest, also if you interrupt this command",
                 self.end_streams_after.as_secs()
             )
         });

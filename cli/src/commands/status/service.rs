@@ -63,7 +63,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
     for group in shown {
         if let Some(within) = group.streams_end_within() {
             let note = format!(
-                "{} is being torn down: its instances stop when its {} calls in flight have ended, in {} at the latest",
+                "{} is being torn down: its instances are told to stop when its {} calls in flight have ended, in {} at the latest",
                 group.name,
                 format_count(group.in_flight),
                 format_duration(within)
