@@ -4,7 +4,7 @@ use http::header::{CONTENT_TYPE, HeaderMap, SET_COOKIE};
 
 use super::{Traits, identifier};
 
-/// These describe the connection, the server, a cache or the compression. A healthy release can
+/// These describe the connection, the server, a cache or the kind of compression. A healthy release can
 /// change any of that.
 const LEFT_OUT: [&str; 14] = [
     "accept-ranges",
@@ -21,6 +21,16 @@ const LEFT_OUT: [&str; 14] = [
     "transfer-encoding",
     "upgrade",
     "x-powered-by",
+];
+
+/// Browsers no longer read these, so frameworks drop them.
+const OBSOLETE: [&str; 6] = [
+    "expect-ct",
+    "p3p",
+    "public-key-pins",
+    "x-download-options",
+    "x-ua-compatible",
+    "x-xss-protection",
 ];
 
 /// Any other text after a semicolon could be a part of the cookie's value.
@@ -44,11 +54,14 @@ pub(super) fn traits(headers: &HeaderMap) -> Traits {
             .any(|name| name != "identity"),
         ..Traits::default()
     };
+    if traits.is_compressed {
+        traits.add("compression".to_owned());
+    }
     if let Some(family) = family(&media_type(headers)) {
         traits.add(format!("type {family}"));
     }
     for name in headers.keys().filter_map(|name| identifier(name.as_ref())) {
-        if !LEFT_OUT.contains(&name) && !name.starts_with("x-envoy-") {
+        if !LEFT_OUT.contains(&name) && !OBSOLETE.contains(&name) && !name.starts_with("x-envoy-") {
             traits.add(format!("header {name}"));
         }
     }

@@ -13,7 +13,8 @@ local function set_of(words)
 end
 
 local LEFT_OUT = set_of([[accept-ranges age connection content-encoding content-length date grpc-accept-encoding
-  grpc-encoding keep-alive server trailer transfer-encoding upgrade x-powered-by]])
+  grpc-encoding keep-alive server trailer transfer-encoding upgrade x-powered-by
+  expect-ct p3p public-key-pins x-download-options x-ua-compatible x-xss-protection]])
 local COOKIE_ATTRIBUTES = set_of("domain expires httponly max-age partitioned path samesite secure")
 local MEDIA, SUFFIXES = set_of("image video audio font"), set_of("json html css xml")
 local SCRIPTS = set_of("javascript x-javascript ecmascript")
@@ -101,6 +102,7 @@ local function traits_of(response)
   end
   local encoding = headers:get("content-encoding") or headers:get("grpc-encoding") or "identity"
   traits.is_compressed = encoding ~= "identity"
+  if traits.is_compressed then add(traits, "compression") end
   local is_text = family and not MEDIA[family] and media_type ~= "text/event-stream"
   if READS_BODIES and is_text and not traits.is_compressed then add_body(traits, response, family) end
   return traits
