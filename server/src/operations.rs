@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use trimtab_rollout::Queries;
+
 use self::scrape::Scraper;
 use crate::callers::Callers;
 use crate::cluster::Cluster;
@@ -12,12 +14,14 @@ use crate::config::prometheus::PrometheusSettings;
 use crate::instances::Instances;
 use crate::monitor::Monitor;
 use crate::net::Net;
+use crate::operations::prometheus::Prometheus;
 use crate::tasks::Supervisor;
 
 mod bypass_guard;
 mod changes;
 mod error_rate_guard;
 mod inspect_metrics;
+mod inspect_queries;
 pub(crate) mod principal;
 mod prometheus;
 mod revocation;
@@ -34,7 +38,8 @@ mod teardown_guard;
 #[derive(Debug)]
 pub(crate) struct Operations {
     scraper: Arc<Scraper>,
-    prometheus: PrometheusSettings,
+    prometheus: Arc<Prometheus>,
+    queries: Queries,
     cluster: Arc<Cluster>,
     callers: Arc<Callers>,
     instances: Arc<Instances>,
@@ -58,7 +63,8 @@ impl Operations {
                 credentials,
                 net.listeners.has_only_local_instances(net.address),
             ),
-            prometheus,
+            prometheus: Arc::new(Prometheus::new(prometheus.url)),
+            queries: prometheus.queries,
             cluster: Arc::clone(cluster),
             callers: Arc::clone(callers),
             instances: Arc::clone(instances),

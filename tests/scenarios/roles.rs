@@ -70,6 +70,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Routing/Teardown", DEPLOYS),
     ("trimtab.v1.Rollouts/GetRollout", READS),
     ("trimtab.v1.Rollouts/InspectMetrics", DEPLOYS),
+    ("trimtab.v1.Rollouts/InspectQueries", DEPLOYS),
     ("trimtab.v1.Rollouts/ListRollouts", READS),
     ("trimtab.v1.Rollouts/StartRollout", DEPLOYS),
     ("trimtab.v1.Rollouts/SteerRollout", DEPLOYS),

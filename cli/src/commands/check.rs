@@ -14,8 +14,9 @@ mod service;
 
 pub(crate) const EXAMPLES: &str = "\
 Without a service, it checks the replicas, TLS, the webhook, and whether any service has an alarm.
-With a service, it also checks its instances, callers, reports and metrics. It then says what a
-rollout of this service would judge, and how long that would take at the present rate of calls.
+With a service, it also checks its instances, callers, reports and metrics, and runs the PromQL
+queries. It then says what a rollout of this service would judge, and how long that would take at
+the present rate of calls.
 
 A cross marks a fault, and the exit code is then 11. An exclamation mark means that Trimtab works,
 but could do more. The command changes nothing, and sends no event to the webhook.
@@ -130,6 +131,7 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
         report
             .checks
             .extend(service::alarms(std::slice::from_ref(&status)));
+        report.checks.extend(service::queries(admin, name).await?);
         report.metrics = metrics.found();
         report.rollout = Some(forecast::of(&status, report.metrics.as_ref()));
     } else {

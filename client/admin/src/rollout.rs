@@ -165,6 +165,26 @@ impl AdminClient {
             .await
     }
 
+    /// Runs each PromQL query of a replica once, for the group of the service with most weight.
+    ///
+    /// # Errors
+    /// [`Error::PermissionDenied`]: this client may not deploy the service.
+    pub async fn inspect_queries(
+        &self,
+        service: &str,
+    ) -> Result<wire::InspectQueriesResponse, Error> {
+        let left = self.time_for_change("InspectQueries")?;
+        let attempt = |channel| async move {
+            let request = wire::InspectQueriesRequest {
+                service: service.to_owned(),
+            };
+            rollouts(channel).inspect_queries(request).await
+        };
+        self.cluster
+            .call("InspectQueries", Retry::ReadOnly, left, attempt)
+            .await
+    }
+
     /// The live rollouts and the last 10 ended ones, newest first: of one service, or of all.
     pub async fn list_rollouts(
         &self,

@@ -37,6 +37,8 @@ pub struct RolloutCheckpoint {
     pub has_warned_of_canary: bool,
     #[prost(uint32, tag = "18")]
     pub dependency_intervals: u32,
+    #[prost(bool, tag = "19")]
+    pub is_trial: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutFinding {

@@ -4628,6 +4628,29 @@ pub struct InspectedMetric {
     pub advice: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectQueriesRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InspectQueriesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub queries: ::prost::alloc::vec::Vec<InspectedQuery>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectedQuery {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(enumeration = "QueryResult", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::QueryResult, _, _>")]
+    pub result: i32,
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4664,6 +4687,41 @@ impl RolloutAction {
             "ROLLOUT_ACTION_PROMOTE" => Some(Self::Promote),
             "ROLLOUT_ACTION_PROMOTE_ALL" => Some(Self::PromoteAll),
             "ROLLOUT_ACTION_ABORT" => Some(Self::Abort),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum QueryResult {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Usable = 1,
+    Empty = 2,
+    Failed = 3,
+}
+impl QueryResult {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "QUERY_RESULT_UNSPECIFIED",
+            Self::Usable => "QUERY_RESULT_USABLE",
+            Self::Empty => "QUERY_RESULT_EMPTY",
+            Self::Failed => "QUERY_RESULT_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "QUERY_RESULT_UNSPECIFIED" => Some(Self::Unspecified),
+            "QUERY_RESULT_USABLE" => Some(Self::Usable),
+            "QUERY_RESULT_EMPTY" => Some(Self::Empty),
+            "QUERY_RESULT_FAILED" => Some(Self::Failed),
             _ => None,
         }
     }
@@ -4880,6 +4938,30 @@ pub mod rollouts_client {
                 .insert(GrpcMethod::new("trimtab.v1.Rollouts", "InspectMetrics"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn inspect_queries(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InspectQueriesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectQueriesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Rollouts/InspectQueries",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Rollouts", "InspectQueries"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4929,6 +5011,13 @@ pub mod rollouts_server {
             request: tonic::Request<super::InspectMetricsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::InspectMetricsResponse>,
+            tonic::Status,
+        >;
+        async fn inspect_queries(
+            &self,
+            request: tonic::Request<super::InspectQueriesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectQueriesResponse>,
             tonic::Status,
         >;
     }
@@ -5218,6 +5307,51 @@ pub mod rollouts_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InspectMetricsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Rollouts/InspectQueries" => {
+                    #[allow(non_camel_case_types)]
+                    struct InspectQueriesSvc<T: Rollouts>(pub Arc<T>);
+                    impl<
+                        T: Rollouts,
+                    > tonic::server::UnaryService<super::InspectQueriesRequest>
+                    for InspectQueriesSvc<T> {
+                        type Response = super::InspectQueriesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InspectQueriesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Rollouts>::inspect_queries(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InspectQueriesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

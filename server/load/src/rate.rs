@@ -37,7 +37,7 @@ const ESTIMATE_FACTOR: u32 = 10;
 const SLOW_ESTIMATE: Duration = Duration::from_secs(1);
 
 /// A difference that is less probable than this is not chance.
-const CHANCE: f64 = 1e-5;
+pub const CHANCE: f64 = 1e-5;
 
 /// An outcome of a call that counts against a release.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

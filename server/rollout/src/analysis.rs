@@ -20,15 +20,18 @@ use trimtab_registry::state::Registry;
 use self::cold_start::ColdStarts;
 use self::compression::Compression;
 use crate::assessment::{Assessment, Classification, Context};
+use crate::checkpoint::has_answer;
 use crate::clock::Clock;
 use crate::health::{self, Health, HealthSettings};
 use crate::interval::{Interval, groups};
 use crate::metrics::Metrics;
 use crate::moves::Findings;
 use crate::queries::Windows;
-use crate::sides::Sides;
+use crate::sides::{Side, Sides};
 use crate::signals::options::{settings_of, signals_of};
-use crate::signals::{CALLS, Comparison, FAILURES, LATENCY, SUCCESSES, Signal, Source};
+use crate::signals::{
+    CALLS, Comparison, FAILURES, LATENCY, OPEN_CALLS, RESTARTS, SUCCESSES, Signal, Source,
+};
 use crate::step::{self, MINUTE, Phase, Step, describe_time, interval_seconds};
 
 /// The time in which callers connect to a canary that has become ready, and report their calls.
@@ -45,6 +48,8 @@ pub(crate) struct Analysis {
     pub(crate) metrics: Metrics,
     pub(crate) windows: Windows,
     compression: Compression,
+    /// The calls that were in flight in the last interval.
+    open_calls: Option<Sides<f64>>,
     /// The calls of the last interval, if only the instances have counted them.
     pub(crate) scraped: Vec<(ServiceName, GroupName, Load)>,
     /// The group that gets calls around the weights, and its numbers.
@@ -131,6 +136,7 @@ impl Analysis {
             metrics: Metrics::default(),
             windows: Windows::default(),
             compression: Compression::default(),
+            open_calls: None,
             scraped: Vec::new(),
             bypass: None,
             gone_intervals: 0,
@@ -169,7 +175,9 @@ impl Analysis {
             .iter_mut()
             .flat_map(|judged| &mut judged.comparison);
         comparisons.for_each(|comparison| comparison.begin_step());
-        self.health.begin_step();
+
+        let is_step_back = step.share < self.verdict.basis_points;
+        self.health.begin_step(is_step_back);
         self.metrics.begin_step();
         if step.phase >= Phase::Bake {
             // Earlier steps can be shorter than a window, and only look for a query that fails.
@@ -177,7 +185,10 @@ impl Analysis {
         }
         (self.shared.clock.counted, self.shared.clock.seen) = (0, 0);
         self.findings = None;
-        (self.shared.old_streams).take_if(|_| step.share < self.verdict.basis_points);
+        // Streams stay open after a step back. Calls that hang must not count as such streams.
+        if is_step_back && !has_answer(&self.verdict, OPEN_CALLS, SignalAnswer::Worse) {
+            self.shared.old_streams = None;
+        }
         if step.phase == Phase::Shipped {
             // The control is idle from now on, so a step back is a new start for it.
             self.shared.control_starts = ColdStarts::default();
@@ -216,6 +227,7 @@ impl Analysis {
             interval.answers = std::mem::take(&mut self.windows.answers);
             let time = (moment.elapsed > 0, step::interval(plan).as_secs_f64());
             self.metrics.fill(&mut interval, load, canary, &step, time);
+            self.count_opened(&mut interval, plan);
             self.scraped = interval.scraped(canary);
             self.bypass = self.metrics.bypass(canary).filter(|_| !plan.allow_bypass);
             let context = self.count(moment, (canary, step), &mut interval, instances, ready);
@@ -224,6 +236,20 @@ impl Analysis {
             self.must_store |= self.notable_state() != before;
         }
         self.findings = Some(findings);
+    }
+
+    /// Sets by how many the calls in flight have risen since the last interval.
+    fn count_opened(&mut self, interval: &mut Interval, plan: &Plan) {
+        let open = interval.sides.as_ref().map(|sample| {
+            sample
+                .load
+                .time_in_flight
+                .div_duration_f64(step::interval(plan))
+        });
+        let before = self.open_calls.replace(open).unwrap_or(open);
+        for side in Side::BOTH {
+            interval.sides[side].opened = open[side] - before[side];
+        }
     }
 
     /// The finding that the canary can take no calls, and that no person has drained it. While the
@@ -319,6 +345,8 @@ impl Analysis {
             origin: interval.origin,
             metrics,
             cold_failures: shared.canary_starts.failures,
+            calls_after_cold_failure: shared.canary_starts.later_calls,
+            has_baseline: self.health.has_baseline(),
             is_connecting,
             old_streams: shared.old_streams.unwrap_or(0.0),
         }
@@ -356,6 +384,17 @@ impl Analysis {
         results.sort_by_key(|(_, assessment)| {
             Reverse(assessment.classification.max(Classification::NotJudged))
         });
+
+        // If instances have crashed, failed calls are probably only a symptom of that.
+        let crashes = results
+            .iter()
+            .find(|(name, restarts)| {
+                *name == RESTARTS
+                    && restarts.classification != Classification::NotJudged
+                    && !restarts.message.is_empty()
+            })
+            .map(|(_, restarts)| restarts.message.clone());
+
         let (mut wrong_responses, mut control_loss) = (0.0, None);
         for (name, assessment) in results {
             control_loss = control_loss.or(assessment.control_loss);
@@ -370,9 +409,17 @@ impl Analysis {
                 Classification::Suspected => Cause::CanarySuspected,
                 _ => Cause::Analysis,
             };
+            let reason = match &crashes {
+                Some(crashes)
+                    if name != RESTARTS && classification >= Classification::Suspected =>
+                {
+                    format!("{crashes}. Also, {message}")
+                }
+                _ => message.clone(),
+            };
             findings
                 .signals
-                .push((classification, Finding::new(cause, &message)));
+                .push((classification, Finding::new(cause, reason)));
             self.verdict.signals.push(SignalResult {
                 name: name.to_owned(),
                 answer: classification.answer().into(),
@@ -424,8 +471,10 @@ impl Judged {
                 metrics: assessment.metrics,
                 ..Assessment::new(Classification::NotJudged, message)
             };
-        } else if let Some(earlier) =
-            earlier.filter(|earlier| is_count && earlier.answer() == SignalAnswer::Worse)
+        } else if let Some(earlier) = earlier
+            && earlier.answer() == SignalAnswer::Worse
+            && is_count
+            && context.step.phase <= Phase::Bake
         {
             // The rollback was not possible. The proof stays valid, even if the faults have ended.
             assessment.classification = Classification::WorseCount;
@@ -435,6 +484,13 @@ impl Judged {
             && context.rollout.plan.if_no_data == IfNoData::Continue
         {
             assessment.classification = Classification::NotJudged;
+        } else if context.step.phase > Phase::Bake
+            && matches!(
+                assessment.classification,
+                Classification::WorseMean | Classification::LastingWorseMean
+            )
+        {
+            assessment.classification = Classification::WorseUnderLoad;
         }
         assessment
     }

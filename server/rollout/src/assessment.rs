@@ -31,6 +31,10 @@ pub(crate) struct Context<'a> {
     pub(crate) metrics: Sides<Release>,
     /// The failures of the canary that were left out as those of cold starts.
     pub(crate) cold_failures: u64,
+    /// The calls to the canary since the last of these.
+    pub(crate) calls_after_cold_failure: u64,
+    /// Whether the whole service can be compared with its time before the rollout.
+    pub(crate) has_baseline: bool,
     /// Whether callers may not have connected to the canary yet.
     pub(crate) is_connecting: bool,
     /// The calls that the canary had open at the first step, or after the last step back.
@@ -74,6 +78,9 @@ pub(crate) enum Classification {
     /// More calls at this share would not settle the question.
     Suspected,
     ServiceWorse,
+    /// The canary is worse above the bake, where each of its instances has more load than one of
+    /// the control. That load may be the only cause.
+    WorseUnderLoad,
     /// The canary is worse in a mean, but it may still be warming up.
     WorseMean,
     /// The canary is worse in a mean although it is warm, and that does not improve.

@@ -2,8 +2,10 @@
 
 use prost::Message as _;
 use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutFinding};
-use trimtab_proto::v1::RolloutCause;
+use trimtab_proto::v1::{CanaryAnalysis, RolloutCause, SignalAnswer};
 use trimtab_registry::rollout::{Cause, Finding, Rollout};
+
+use crate::signals::SERVICE;
 
 /// Converts a cause for a message.
 pub fn cause_to_wire(cause: Cause) -> RolloutCause {
@@ -27,6 +29,30 @@ pub fn cause_to_wire(cause: Cause) -> RolloutCause {
 /// decoded: the analysis of the step then starts again.
 pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
     RolloutCheckpoint::decode(rollout.checkpoint.clone()).unwrap_or_default()
+}
+
+/// Whether a rollout would notice that a whole service gets worse. That needs a baseline.
+pub fn watches_service(checkpoint: &RolloutCheckpoint) -> bool {
+    // The verdict of a step is empty until its first interval has ended.
+    checkpoint.services.iter().any(|service| {
+        !service
+            .analysis
+            .iter()
+            .chain(&service.bake)
+            .any(lacks_service)
+    })
+}
+
+/// Whether a verdict could not judge the whole service.
+pub(crate) fn lacks_service(verdict: &CanaryAnalysis) -> bool {
+    has_answer(verdict, SERVICE, SignalAnswer::NotJudged)
+}
+
+pub(crate) fn has_answer(verdict: &CanaryAnalysis, signal: &str, answer: SignalAnswer) -> bool {
+    verdict
+        .signals
+        .iter()
+        .any(|result| result.name == signal && result.answer() == answer)
 }
 
 pub(crate) fn finding_to_wire(finding: &Finding) -> RolloutFinding {

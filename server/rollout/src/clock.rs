@@ -8,6 +8,9 @@ use crate::step::{LONG_WINDOW, MINUTE};
 /// An interval is silent if it has less than this part of the usual calls.
 const CALLS_PART_MIN: f64 = 0.25;
 
+/// A gap in which fewer calls are expected may be chance.
+const MISSING_CALLS_MIN: f64 = 10.0;
+
 /// The clock of one service.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Clock {
@@ -21,7 +24,7 @@ pub(crate) struct Clock {
     pub(crate) silent_calls: u64,
     /// The mean calls of an interval. Silence lowers it slowly, because traffic can fall for good.
     #[prost(double, tag = "4")]
-    mean_calls: f64,
+    pub(crate) mean_calls: f64,
     /// The number of intervals in that mean.
     #[prost(uint32, tag = "5")]
     weight: u32,
@@ -56,6 +59,12 @@ impl Clock {
             weight: baseline.map_or(0, |_| LONG_WINDOW),
             ..Self::default()
         }
+    }
+
+    /// Whether calls are missing. A quiet service has gaps without a call all the time.
+    pub(crate) fn lacks_calls(&self) -> bool {
+        let expected = self.baseline_calls * f64::from(self.silent);
+        self.silent > 0 && (expected == 0.0 || expected >= MISSING_CALLS_MIN)
     }
 
     /// Lets so many intervals count. No more can count than have `elapsed` in the step.

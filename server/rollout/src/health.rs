@@ -15,6 +15,7 @@ use trimtab_load::threshold::Threshold;
 use trimtab_load::window::Window;
 use trimtab_proto::v1::{Metric, MetricUnit};
 use trimtab_registry::rejection;
+use trimtab_registry::rollout::SAFE_SHARE_MAX;
 
 use self::baseline::{Baseline, CALLS_MIN};
 use crate::assessment::{Assessment, Classification, Context, format_value, metric};
@@ -63,6 +64,12 @@ pub(crate) struct State {
     control_faults: f64,
     #[prost(string, tag = "5")]
     control_problem: String,
+    /// The recent calls of both releases without a success: now, and before this step if that is a
+    /// step back.
+    #[prost(message, required, tag = "6")]
+    recent_harm: Tally,
+    #[prost(message, optional, tag = "7")]
+    before_step_back: Option<Tally>,
 }
 
 /// One interval.
@@ -70,6 +77,7 @@ pub(crate) struct State {
 struct Period {
     all: Values,
     sides: Sides<Values>,
+    failed: Sides<Breakdown>,
     unsuccessful: Sides<Breakdown>,
 }
 
@@ -100,7 +108,12 @@ impl Health {
         }
     }
 
-    pub(crate) fn begin_step(&mut self) {
+    pub(crate) fn has_baseline(&self) -> bool {
+        self.state.baseline.failed.is_some()
+    }
+
+    pub(crate) fn begin_step(&mut self, is_step_back: bool) {
+        self.state.before_step_back = is_step_back.then_some(self.state.recent_harm);
         self.window.clear();
     }
 
@@ -114,22 +127,29 @@ impl Health {
                 |method: &str, row: &Row| settings.ignores(method) || row.status.is_overload();
             interval.sides[side].faults(fault, context.ready[side].len() > 1, is_left_out)
         };
+        let failed = Sides::from_fn(|side| faults(side, Fault::Failure, &self.settings.failures));
         let failures = Sides::from_fn(|side| {
             let (sample, outliers) = (&interval.sides[side], &mut self.outliers[side]);
-            let failures = faults(side, Fault::Failure, &self.settings.failures);
-            outliers.add(&failures, sample.unnamed_calls(), &context.ready[side]);
+            let failures = &failed[side];
+            outliers.add(failures, sample.unnamed_calls(), &context.ready[side]);
             // A call that found its release unreachable went to the other one.
             let unreachable = Tally::new(1.0, 1.0) * sample.load.unreachable as f64;
-            failures.all - outliers.part_of(&failures) - unreachable
+            failures.all - outliers.part_of(failures) - unreachable
         });
         let unsuccessful =
             Sides::from_fn(|side| faults(side, Fault::NoSuccess, &self.settings.successes));
-        // From the bake on, harm that the canary does to the control would become the baseline.
-        let baseline = &mut self.state.baseline;
-        if context.step.phase == Phase::BeforeBake || context.step.index == 0 {
+
+        if self.is_usual_time(context) {
             let control = &interval.sides.control;
-            baseline.add_first_calls(context.clock.added, failures.control, &control.table);
+            self.state.baseline.add_first_calls(
+                context.clock.added,
+                failures.control,
+                unsuccessful.control.all,
+                &control.table,
+            );
         }
+
+        let baseline = &self.state.baseline;
         let sides = Sides::from_fn(|side| Values {
             failures: failures[side],
             latency: baseline.latency_of(&interval.sides[side].table, &self.settings.latency),
@@ -140,15 +160,38 @@ impl Health {
         self.window.push(Period {
             all,
             sides,
+            failed,
             unsuccessful,
         });
+
+        // An outage may have begun within the last minute.
+        let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.unsuccessful(count));
+        self.state.recent_harm = if quarter.mean() > minute.mean() {
+            quarter
+        } else {
+            minute
+        };
+
         if self.window.is_full() {
+            self.state.before_step_back = None;
             let minutes = self.last(SETTLING).failures;
-            (self.state.baseline).forget_outage(minutes, SERVICE_FAILURES);
+            let has_all_calls = context.step.phase == Phase::Shipped;
+            self.state
+                .baseline
+                .forget_outage(minutes, SERVICE_FAILURES, has_all_calls);
         }
         if !context.is_after_step_back() {
             self.compare_control(context);
         }
+    }
+
+    /// Whether the calls of the control may add to the baseline. At a larger share, harm that the
+    /// canary does to the control would become the baseline. A step back has such harm too.
+    fn is_usual_time(&self, context: &Context<'_>) -> bool {
+        let step = context.step;
+        let is_small = step.share < SAFE_SHARE_MAX || !self.has_baseline();
+        context.rollout.stepped_back_from.is_none()
+            && (step.index == 0 || step.phase == Phase::BeforeBake && is_small)
     }
 
     /// The answer of the signal `service`.
@@ -168,12 +211,7 @@ impl Health {
         let beyond = |all, part| self.describe_excess(context, all, part);
         let lasts =
             |all, part| beyond(all, part).filter(|_| self.window.last(all).len() == all as usize);
-        // The release may have crashed its callers, and no step is left that could wait for them.
-        let has_fallen_silent =
-            context.step.phase == Phase::Shipped && context.clock.silent >= MINUTE;
-        let worse = lasts(MINUTE, QUARTER)
-            .or_else(|| lasts(SETTLING, MINUTE))
-            .or_else(|| beyond(QUARTER, QUARTER).filter(|_| has_fallen_silent));
+        let worse = lasts(MINUTE, QUARTER).or_else(|| lasts(SETTLING, MINUTE));
         let recently = || beyond(QUARTER, QUARTER).or_else(|| beyond(MINUTE, MINUTE));
         let (classification, message) = match worse {
             Some(worse) => (Classification::ServiceWorse, worse),
@@ -287,6 +325,14 @@ impl Health {
     fn latency_threshold(&self) -> Option<Threshold> {
         let settings = &self.settings.latency;
         (!settings.is_ignored).then(|| LATENCY_ALARM.at_least(settings.threshold))
+    }
+
+    /// The calls of both releases without a success, in the last `count` intervals.
+    fn unsuccessful(&self, count: u32) -> Tally {
+        self.window
+            .last(count)
+            .map(|period| period.unsuccessful.canary.all + period.unsuccessful.control.all)
+            .sum()
     }
 
     fn last(&self, count: u32) -> Values {

@@ -58,8 +58,11 @@ pub(crate) struct Sample {
     pub(crate) identities: Vec<(String, Load)>,
     /// The part of the release's calls that was counted. It is below 1 if scrapes are missing.
     pub(crate) coverage: f64,
-    /// Whether the failures of a cold start were removed. The table still has them.
-    pub(crate) has_cold_failures: bool,
+    /// The failures of cold starts that were removed. The table still has them.
+    pub(crate) cold_failures: u64,
+    /// How many more calls have begun than ended. A call is reported when it ends, so after a
+    /// change of the weights, the streams of the old shares are reported for minutes.
+    pub(crate) opened: f64,
 }
 
 /// The groups of each release.

@@ -12,7 +12,6 @@ use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move, Rollout, State};
@@ -20,16 +19,21 @@ use trimtab_registry::state::Registry;
 
 use crate::analysis::{Analysis, Moment};
 use crate::assessment::Classification;
-use crate::checkpoint::{finding_to_wire, stored_checkpoint};
+use crate::checkpoint::{finding_to_wire, lacks_service, stored_checkpoint};
 use crate::metrics::ScrapeTarget;
 use crate::moves::{self, Action, Decided, Situation};
 use crate::queries::{Queries, QueryTarget};
 use crate::sides::Sides;
-use crate::signals::{EVIDENCE_THRESHOLD, SERVICE};
-use crate::step::{self, LONG_WINDOW, Phase, Step, TREND, WAIT_MAX};
+use crate::signals::EVIDENCE_THRESHOLD;
+use crate::step::{self, LONG_WINDOW, MINUTE, Phase, Step, TREND, WAIT_MAX};
 
 /// How long a rollout can step back after it has shipped.
 const STEP_BACK_SECONDS: u32 = 3_600;
+
+/// A step that waits for more calls is not held before its service has had so many, or before the
+/// step has lasted so many times as long as the bake.
+const COLLECTED_CALLS: u64 = 4_000;
+const COLLECTING_BAKES: u32 = 12;
 
 /// The leader's analysis of one rollout. It only proposes moves: it follows the steps that the
 /// registry has made.
@@ -242,7 +246,8 @@ impl Judge {
         {
             return (Move::Warn, finding);
         }
-        let is_late = self.is_late(rollout);
+        let is_collecting = finding.cause == Cause::Analysis && self.is_collecting_calls(rollout);
+        let is_late = self.is_late(rollout) && !is_collecting;
         let (state, is_paused) = (&mut self.state, rollout.state == State::Paused);
         state.waited_intervals += u32::from(waits && is_late && !is_paused);
         match action {
@@ -250,7 +255,13 @@ impl Judge {
             _ if is_paused => stay,
             Action::StepBack => {
                 state.step_back_reason.clone_from(&finding.message);
+                state.is_trial = false;
                 (Move::StepBack, finding)
+            }
+            Action::TryRollBack => {
+                state.step_back_reason.clone_from(&finding.message);
+                state.is_trial = true;
+                (Move::TryRollBack, moves::with(finding, moves::TRIAL))
             }
             Action::Return => {
                 if let Some(control) = worse_control {
@@ -299,7 +310,7 @@ impl Judge {
     fn has_worse_canary(&self) -> bool {
         let findings = self.services.iter().flat_map(|service| &service.findings);
         let mut signals = findings.flat_map(|findings| &findings.signals);
-        signals.any(|(classification, _)| *classification >= Classification::WorseMean)
+        signals.any(|(classification, _)| *classification >= Classification::WorseUnderLoad)
     }
 
     /// Counts for how long the states have lasted that the table of moves waits for.
@@ -376,6 +387,11 @@ impl Judge {
                 .collect(),
             is_late: self.is_late(rollout),
             is_complete: self.counted_intervals() >= needed && self.has_full_windows(rollout),
+            has_seen_a_minute: self
+                .services
+                .iter()
+                .all(|service| service.clock().seen >= MINUTE)
+                || state.elapsed_intervals >= LONG_WINDOW,
             awaits_callers: !self.has_begun() && rollout.is_live(),
             dependency: self.dependency.as_ref().map(|(cause, _)| cause),
             past: state,
@@ -398,11 +414,10 @@ impl Judge {
     ) -> Option<Finding> {
         let hour = step::intervals_of(&rollout.plan, STEP_BACK_SECONDS);
         let is_over = (self.services.iter()).any(|service| service.clock().since_shipped >= hour);
-        let cannot_judge = self.services.iter().all(|service| {
-            let mut results = service.verdict.signals.iter();
-            results
-                .any(|result| result.name == SERVICE && result.answer() == SignalAnswer::NotJudged)
-        });
+        let cannot_judge = self
+            .services
+            .iter()
+            .all(|service| lacks_service(&service.verdict));
         let has_ended =
             !rollout.is_live() && (is_over || cannot_judge || !registry.keeps_controls(rollout));
         has_ended.then(|| waits_for.filter(|_| is_over).cloned().unwrap_or_default())
@@ -410,6 +425,17 @@ impl Judge {
 
     fn is_late(&self, rollout: &Rollout) -> bool {
         self.state.elapsed_intervals >= self.step(rollout).map_or(0, |step| step.intervals)
+    }
+
+    /// Whether a quiet service gets its usual calls, and has had too few of them for a verdict. A
+    /// hold would only ask a person to wait too.
+    fn is_collecting_calls(&self, rollout: &Rollout) -> bool {
+        let limit = COLLECTING_BAKES * step::intervals_of(&rollout.plan, rollout.plan.bake_seconds);
+        let is_collecting = |service: &Analysis| {
+            let calls = service.verdict.canary_calls + service.verdict.control_calls;
+            calls < COLLECTED_CALLS && !service.clock().lacks_calls()
+        };
+        self.state.elapsed_intervals < limit && self.services.iter().any(is_collecting)
     }
 
     fn has_begun(&self) -> bool {

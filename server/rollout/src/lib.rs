@@ -26,7 +26,7 @@ mod signals;
 mod statistics;
 mod step;
 
-pub use checkpoint::{cause_to_wire, stored_checkpoint};
+pub use checkpoint::{cause_to_wire, stored_checkpoint, watches_service};
 pub use controller::{Controller, Decision, TICK};
 pub use judge::Judge;
 pub use metrics::ScrapeTarget;

@@ -20,6 +20,9 @@ use crate::step::{Phase, SETTLING, Step, TREND, WAIT_MAX, describe_time, wait_li
 /// After so many steps back, a rollout waits for an operator.
 const STEPS_BACK_MAX: u32 = 3;
 
+pub(crate) const TRIAL: &str =
+    "The control has lost capacity, so the rollback is first tried at the first step";
+
 /// What the analysis has found about one service.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
@@ -38,6 +41,8 @@ pub(crate) struct Situation<'a> {
     /// Whether the planned time of the step has elapsed, and whether enough of it had calls.
     pub(crate) is_late: bool,
     pub(crate) is_complete: bool,
+    /// Whether this leader has seen the calls of one minute of the step.
+    pub(crate) has_seen_a_minute: bool,
     /// Whether Eureka callers do not use the weights of this step yet.
     pub(crate) awaits_callers: bool,
     /// The dependency that likely causes the failures of a service.
@@ -63,6 +68,8 @@ pub(crate) enum Action {
     /// The rollout undoes its step back.
     Return,
     RollBack,
+    /// The rollout goes to its first step, to see whether the controls can take all calls.
+    TryRollBack,
 }
 
 /// An action with its reason.
@@ -114,6 +121,15 @@ fn table(situation: &Situation<'_>) -> Decided {
         );
     }
 
+    // The trial of a rollback is completed after a minute, unless row 1 has undone it.
+    if is_stepped_back && past.is_trial && rollout.step == Some(0) {
+        let reason = Finding::new(Cause::Analysis, &past.step_back_reason);
+        if situation.has_seen_a_minute {
+            return (Action::RollBack, reason);
+        }
+        return wait(u32::MAX, with(reason, TRIAL));
+    }
+
     // 2. The canary is worse in a count. A shipped release first needs a control again.
     if let Some(worse) = situation
         .services
@@ -131,11 +147,14 @@ fn table(situation: &Situation<'_>) -> Decided {
         );
     }
 
-    // 3. The canary is worse in a mean. It may warm up for some minutes.
+    // 3. The canary is worse, but its load or its cold start may explain that. It gets the same
+    // load as the control again, or may warm up for some minutes.
+    if let Some(worse) = situation.find(Classification::WorseUnderLoad) {
+        return (Action::StepBack, worse);
+    }
     if let Some(worse) = situation
         .find(Classification::LastingWorseMean)
         .or_else(|| situation.find(Classification::WorseMean))
-        && !is_above_repeated_bake
     {
         let lasts = situation.find(Classification::LastingWorseMean).is_some()
             && past.worse_intervals > TREND;
@@ -206,15 +225,7 @@ fn table(situation: &Situation<'_>) -> Decided {
     }
 
     // 6. A signal is inconclusive, or calls are too few.
-    let unclear = [
-        Classification::LastingWorseMean,
-        Classification::WorseMean,
-        Classification::Inconclusive,
-    ];
-    if let Some(unclear) = unclear
-        .into_iter()
-        .find_map(|classification| situation.find(classification))
-    {
+    if let Some(unclear) = situation.find(Classification::Inconclusive) {
         return wait(wait_limit(plan), unclear);
     }
     if let Some(unsettled) = situation.find(Classification::ServiceUnsettled) {
@@ -267,7 +278,7 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
             });
         }
         Action::StepBack => "does not step back",
-        Action::RollBack => "is not rolled back",
+        Action::RollBack | Action::TryRollBack => "is not rolled back",
     };
     // An outage of the whole service often ends by itself.
     let in_place = if finding.cause == Cause::ServiceWorse && situation.rollout.is_live() {
@@ -275,9 +286,17 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     } else {
         Action::Hold
     };
+    // A control that has shrunk may fail more calls than the canary does. A trial would end a
+    // pause.
+    let needs_trial = action == Action::RollBack
+        && !situation.has_full_controls
+        && finding.cause != Cause::CanaryGone
+        && situation.rollout.step > Some(0)
+        && situation.rollout.state != State::Paused;
+
     let (instead, reason) = if let Some(control) = situation.worse_control() {
         (in_place, control.message)
-    } else if past.is_way_back_broken && action == Action::StepBack {
+    } else if past.is_way_back_broken && (action == Action::StepBack || needs_trial) {
         (
             in_place,
             "the control was worse in an earlier step back".to_owned(),
@@ -286,6 +305,8 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
         (Action::Hold, "of --report-only".to_owned())
     } else if let Some(obstacle) = (situation.obstacle)(action) {
         (Action::Hold, obstacle.message)
+    } else if needs_trial {
+        return (Action::TryRollBack, finding);
     } else {
         return (action, finding);
     };
@@ -296,7 +317,7 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
 }
 
 /// Adds sentences to a finding. Two findings can share a sentence, and it is said only once.
-fn with(mut finding: Finding, sentences: &str) -> Finding {
+pub(crate) fn with(mut finding: Finding, sentences: &str) -> Finding {
     for sentence in sentences.split(". ") {
         if !finding.message.split(". ").any(|said| said == sentence) {
             finding.message.extend([". ", sentence]);

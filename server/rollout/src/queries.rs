@@ -126,8 +126,13 @@ impl Query {
         }
     }
 
-    /// Names have only `[A-Za-z0-9._-]`, so they cannot end a string of PromQL.
-    fn fill_in(&self, service: &str, group: &str) -> String {
+    /// Whether a lower value is the worse one.
+    pub fn must_not_fall(&self) -> bool {
+        self.must_not_fall
+    }
+
+    /// The PromQL for one release. Names have only `[A-Za-z0-9._-]`, so they cannot end a string of PromQL.
+    pub fn fill_in(&self, service: &str, group: &str) -> String {
         let window = format!("{}s", self.window_seconds);
         let text = self.template.replace(SERVICE, service);
         text.replace(RELEASE, group).replace(WINDOW, &window)

@@ -51,7 +51,7 @@ pub(crate) const SIGNALS: &[Signal] = &[
         source: Source::Responses(0.05),
     },
     Signal {
-        name: "restarts",
+        name: RESTARTS,
         compares: "instances that end without a drain",
         threshold: None,
         exception: "clearly more often than the control",
@@ -66,7 +66,7 @@ pub(crate) const SIGNALS: &[Signal] = &[
         source: Source::Latency,
     },
     Signal {
-        name: "open-calls",
+        name: OPEN_CALLS,
         compares: "calls that have not ended, for the same number of calls",
         threshold: Some((Threshold::new(3.0, 20.0), MetricUnit::Count)),
         exception: "",
@@ -133,7 +133,9 @@ pub(crate) const SIGNALS: &[Signal] = &[
 pub(crate) const FAILURES: &str = "failures";
 pub(crate) const SUCCESSES: &str = "successes";
 pub(crate) const RESPONSES: &str = "responses";
+pub(crate) const RESTARTS: &str = "restarts";
 pub(crate) const LATENCY: &str = "latency";
+pub(crate) const OPEN_CALLS: &str = "open-calls";
 pub(crate) const CALLS: &str = "calls";
 pub(crate) const SERVICE: &str = "service";
 const SIZE: &str = "size";
@@ -201,11 +203,11 @@ impl Signal {
             Source::Responses(weight) => {
                 Box::new(responses::Responses::new(weight, settings, state))
             }
-            Source::Queries => Box::new(queries::Queries::new(self.name, settings, state)),
+            Source::Queries => Box::new(queries::Queries::new(self.name, settings)),
             Source::Restarts(weight) => Box::new(restarts::Restarts::new(weight)),
-            Source::Latency => Box::new(latency::Latency::new(self.name, settings, state)),
+            Source::Latency => Box::new(latency::Latency::new(self.name, settings)),
             Source::Means(observe, decides) => {
-                Box::new(Means::new(self.name, (observe, decides), settings, state))
+                Box::new(Means::new(self.name, (observe, decides), settings))
             }
             Source::Calls => Box::new(calls::Calls::new(state)),
             Source::Baseline => return None,

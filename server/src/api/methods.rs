@@ -87,6 +87,7 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
     grpc("/trimtab.v1.Rollouts/ListRollouts", Read, LongRead, READS)
         .get("/api/v1/rollouts", rollouts::list),
     grpc("/trimtab.v1.Rollouts/InspectMetrics", Deploy, Follow, "trimtab check"),
+    grpc("/trimtab.v1.Rollouts/InspectQueries", Deploy, Follow, "trimtab check"),
     grpc("/trimtab.v1.Rollouts/StartRollout", Deploy, Change, "trimtab rollout start")
         .post("/api/v1/services/{service}/rollout", rollouts::start),
     grpc("/trimtab.v1.Rollouts/SteerRollout", Deploy, Change,

@@ -75,7 +75,7 @@ pub(crate) fn describe(
         step_started_at: rollout
             .step
             .map(|_| convert::timestamp(rollout.step_started_at_ms)),
-        can_step_back: rollout.can_step_back,
+        can_step_back: rollout.can_step_back && trimtab_rollout::watches_service(&checkpoint),
         stepped_back_from_basis_points: rollout.stepped_back_from.map(|step| plan.share(step)),
         check_output: rollout.check_output.clone(),
         route_revision: rollout.route_revision.0,

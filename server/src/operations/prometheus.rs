@@ -42,7 +42,6 @@ impl Prometheus {
     pub(super) async fn ask(&self, target: &QueryTarget) -> Result<[Option<f64>; 2], String> {
         let [(_, canary), (_, control)] = &target.requests;
         let both = async {
-            let _permit = self.requests.acquire().await;
             let at_ms = target.at_ms;
             Ok([
                 self.query(canary, at_ms).await?,
@@ -53,7 +52,10 @@ impl Prometheus {
         timeout(TIMEOUT, both).await.unwrap_or_else(late)
     }
 
-    async fn query(&self, promql: &str, at_ms: u64) -> Result<Option<f64>, String> {
+    /// The value of one query at a time. The caller sets the time limit.
+    pub(super) async fn query(&self, promql: &str, at_ms: u64) -> Result<Option<f64>, String> {
+        let _permit = self.requests.acquire().await;
+
         let form = format!(
             "query={}&time={}.{:03}&timeout={}",
             utf8_percent_encode(promql, NON_ALPHANUMERIC),

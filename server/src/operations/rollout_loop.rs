@@ -24,7 +24,6 @@ use trimtab_rollout::{Controller, Decision, QueryTarget, ScrapeTarget, TICK};
 
 use crate::operations::Operations;
 use crate::operations::principal::Principal;
-use crate::operations::prometheus::Prometheus;
 use crate::tasks::{joined, ticks};
 use crate::wall_clock;
 
@@ -52,13 +51,12 @@ pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     let mut ticks = ticks(TICK);
     // Tasks of their own, so that a slow commit or teardown does not delay the analysis.
     let (mut tasks, mut scrapes) = (JoinSet::new(), Scrapes::new());
-    let prometheus = Arc::new(Prometheus::new(operations.prometheus.url.clone()));
     loop {
         ticks.tick().await;
         while tasks.try_join_next().map(joined).is_some() {}
         for target in due_queries(&operations) {
             let (prometheus, controller) = (
-                Arc::clone(&prometheus),
+                Arc::clone(&operations.prometheus),
                 Arc::clone(&operations.monitor.analysis),
             );
             tasks.spawn(async move {
@@ -142,10 +140,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
 }
 
 fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
-    let (registry, queries) = (
-        operations.cluster.raft.registry(),
-        &operations.prometheus.queries,
-    );
+    let (registry, queries) = (operations.cluster.raft.registry(), &operations.queries);
     match operations.monitor.analysis.lock().as_mut() {
         Some(controller) => controller.due_queries(&registry, queries, wall_clock::now_ms()),
         None => Vec::new(),

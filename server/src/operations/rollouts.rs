@@ -25,8 +25,7 @@ impl Operations {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::start_rollout(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
-        trimtab_rollout::check_queries(&command.plan, &self.prometheus.queries)
-            .map_err(from_invalid)?;
+        trimtab_rollout::check_queries(&command.plan, &self.queries).map_err(from_invalid)?;
         let unmoved = command
             .canaries
             .iter()
@@ -36,6 +35,8 @@ impl Operations {
                 "{reason}, and a rollout cannot judge them. Move or stop them first"
             )));
         }
+        let query_warnings = self.try_queries(&client, &command).await?;
+
         let outcome = self
             .decide_for(&client, Command::StartRollout(command), dry_run)
             .await?;
@@ -50,7 +51,7 @@ impl Operations {
             joined,
             signals,
             changes: routed(&outcome).1,
-            warnings: outcome.warnings,
+            warnings: [outcome.warnings, query_warnings].concat(),
             dry_run,
         })
     }

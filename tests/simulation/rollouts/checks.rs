@@ -211,7 +211,7 @@ impl RolloutLedger {
                 self.counts.shipped += u64::from(ships);
                 Ok(())
             }
-            Move::RollBack if asked.finding.cause != Cause::CanaryGone => {
+            Move::RollBack | Move::TryRollBack if asked.finding.cause != Cause::CanaryGone => {
                 self.counts.refused_releases += 1;
                 let is_bad =
                     canaries.any(|canary| self.canary_failing(canary) > 0 || restarts(canary) > 3);
@@ -412,7 +412,9 @@ fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Re
     let is_canary_worse =
         signals.any(|signal| signal.answer() == SignalAnswer::Worse && signal.name != "service");
     match asked.to {
-        Move::StepBack | Move::RollBack => ensure(!is_control_worse, "a worse control got calls"),
+        Move::StepBack | Move::RollBack | Move::TryRollBack => {
+            ensure(!is_control_worse, "a worse control got calls")
+        }
         Move::Advance | Move::Return => ensure(
             !is_canary_worse || is_control_worse,
             "a worse canary got calls",

@@ -4,21 +4,16 @@ use trimtab_proto::v1::{DescribeResponse, InspectMetricsResponse};
 
 use crate::output::format::format_rate;
 
-/// The steps of the default plan: the share of the canary, and the minutes.
-const STEPS: [(f64, f64); 5] = [
-    (0.01, 1.0),
-    (0.05, 1.0),
-    (0.25, 1.0),
-    (0.5, 10.0),
-    (0.9, 2.0),
-];
+/// The minutes of the bake of the default plan, in which the canary has half of the calls, and
+/// those of its other steps.
+const BAKE_MINUTES: f64 = 10.0;
+const OTHER_MINUTES: f64 = 5.0;
 
-/// A step needs so many calls to the canary, or so many minutes.
-const STEP_CALLS: f64 = 20.0;
-const STEP_MINUTES_MAX: f64 = 5.0;
+/// A bake needs so many calls to the canary.
+const BAKE_CALLS_MIN: f64 = 30.0;
 
-/// With fewer calls a second, the default bake can end without proof that failures are rare.
-const PROOF_RATE: f64 = 2.0;
+/// With fewer calls a second, the default bake ends without proof that failures are rare.
+const PROOF_RATE: f64 = 7.0;
 
 /// The calls a second, as far as they are known.
 pub(super) fn rate(status: &DescribeResponse) -> f64 {
@@ -57,19 +52,15 @@ pub(super) fn of(status: &DescribeResponse, metrics: Option<&InspectMetricsRespo
             "{judged}. The default plan takes at least 15 minutes. The rate of calls is known only when it runs"
         );
     }
-    let minutes = STEPS.map(|(share, minutes)| {
-        (STEP_CALLS / (60.0 * rate * share))
-            .min(STEP_MINUTES_MAX)
-            .max(minutes)
-    });
+    let bake_minutes = BAKE_MINUTES.max(2.0 * BAKE_CALLS_MIN / rate / 60.0);
     let time = format!(
         "At {}, the default plan takes about {:.0} minutes",
         format_rate(rate),
-        minutes.iter().sum::<f64>()
+        OTHER_MINUTES + bake_minutes
     );
     if rate < PROOF_RATE {
         return format!(
-            "{judged}. {time}, but so few calls may not prove the release good. It is then held. A longer --bake helps"
+            "{judged}. {time}, but with so few calls a small fault can ship. A longer --bake helps"
         );
     }
     format!("{judged}. {time}")

@@ -6,7 +6,7 @@ use trimtab_admin::AdminClient;
 use trimtab_client::Error;
 use trimtab_proto::v1::{
     AllowedNamespace, DescribeResponse, FallbackPolicy, InspectMetricsRequest,
-    InspectMetricsResponse, InstanceStatus, ListSourcesResponse,
+    InspectMetricsResponse, InstanceStatus, ListSourcesResponse, QueryResult,
 };
 use trimtab_proto::{eureka, link, metrics_endpoint, urgency};
 
@@ -58,6 +58,30 @@ pub(super) async fn inspect(
         }
         Err((_, error)) => Err(error),
     }
+}
+
+/// Lets a replica run its PromQL queries for a service.
+pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Check>, CliError> {
+    const NAME: &str = "queries";
+    let inspected = match admin.inspect_queries(service).await {
+        Err(Error::PermissionDenied(_)) => {
+            let advice = "That needs the certificate of a deployer of this service";
+            return Ok(vec![Check::warning(NAME, "no query was run", advice)]);
+        }
+        inspected => inspected?,
+    };
+
+    let checks = inspected
+        .queries
+        .into_iter()
+        .map(|query| match query.result() {
+            QueryResult::Usable => Check::passed(NAME, query.message),
+            QueryResult::Failed => Check::failed(NAME, query.message, ""),
+            QueryResult::Empty | QueryResult::Unspecified => {
+                Check::warning(NAME, query.message, "")
+            }
+        });
+    Ok(checks.collect())
 }
 
 pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check> {

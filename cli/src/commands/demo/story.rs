@@ -23,7 +23,7 @@ use crate::output::rollout::{has_ended, share};
 /// The time limit for one thing to happen. The machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The bake needs 600 calls to the new release as a proof.
+/// It is long enough for some hundred calls to the new release.
 const BAKE: Duration = Duration::from_secs(15);
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use trimtab_proto::v1::SignalAnswer;
 use trimtab_tests::address::unused_address;
-use trimtab_tests::eventually::wait_at_most;
+use trimtab_tests::eventually::{wait_at_most, wait_until};
 use trimtab_tests::process::{Process, command};
 
 use crate::TRIMTAB;
@@ -28,6 +28,11 @@ query = '''
   sum(increase(paid_total{service="{{service}}", release="{{release}}"}[{{window}}]))
   / sum(increase(calls_total{service="{{service}}", release="{{release}}"}[{{window}}]))
 '''
+
+[misspelled]
+must_not = "fall"
+window = "2s"
+query = 'sum(increase(payed_total{release="{{release}}"}[{{window}}])) or vector(0)'
 
 [typo]
 must_not = "rise"
@@ -82,11 +87,22 @@ pub(crate) fn play(_: &Installs, directory: &Path) {
 
     let refused = start("up");
     assert!(refused.stderr.contains("paid-orders, typo"), "{refused:?}");
-    start("typo");
-    assert_answer(
-        SignalAnswer::Inconclusive,
-        "unknown function with name \"increas\"",
+    let refused = wait_until("Prometheus", || {
+        Some(start("typo")).filter(|done| done.stderr.contains("increas"))
+    });
+    assert_eq!(refused.code, Some(5), "{refused:?}");
+    let checked = stage.registry.run(&["check", SERVICE]);
+    assert!(
+        checked.stdout.contains("× queries: the query `typo`"),
+        "{checked:?}"
     );
+    let warned = start("misspelled");
+    assert!(
+        warned.stderr.contains("`misspelled`") && warned.code == Some(0),
+        "{warned:?}"
+    );
+    assert_answer(SignalAnswer::Inconclusive, "so it cannot fall");
+
     start("paid-orders");
     assert_answer(SignalAnswer::Worse, "v2 is 0.000, and that of v1 0.100");
 }

@@ -64,6 +64,7 @@ enumeration!(Move {
     8 Finalize,
     9 Return,
     10 Warn,
+    11 TryRollBack,
 });
 
 message!(Rollout {

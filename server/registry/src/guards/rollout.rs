@@ -68,7 +68,9 @@ impl Registry {
                 continue;
             };
             service.check_canary(canary, share, step == rollout.plan.bake_step())?;
-            if share > SAFE_SHARE_MAX {
+            // A small control is no reason to keep the calls of a step back on it.
+            let is_return = rollout.has_shipped || Some(step) <= rollout.stepped_back_from;
+            if share > SAFE_SHARE_MAX && !is_return {
                 service.check_control(canary)?;
             }
         }

@@ -181,6 +181,9 @@ pub enum Move {
     EndTeardown,
     /// Go to the step of [`Rollout::step_back_target`].
     StepBack,
+    /// Step back to the first step, however little capacity the controls have. That shows whether
+    /// they can take the calls of a rollback.
+    TryRollBack,
     /// Undo a step back. The step from which it was made begins again.
     Return,
     /// Keep the state, and tell people that a control is worse than its canary.
@@ -234,13 +237,14 @@ impl Rollout {
 
     /// The step to which a step back leads. `None` if there is no such step.
     ///
-    /// Before a rollout has shipped, that is its first step. Afterwards the old release may no
-    /// longer work, so the rollout goes only to its last step, and from there to the bake.
+    /// A rollout that is done goes only to its last step, because the old release may no longer
+    /// work. From above the bake it goes to the bake, where both releases have the same load. From
+    /// there it goes to its first step, unless it has shipped.
     pub fn step_back_target(&self) -> Option<u32> {
         let position = self.position()?;
         let target = match self.state {
             State::Done => position.saturating_sub(1),
-            _ if self.has_shipped => self.plan.bake_step(),
+            _ if self.has_shipped || position > self.plan.bake_step() => self.plan.bake_step(),
             _ => 0,
         };
         (target < position).then_some(target)

@@ -291,6 +291,7 @@ fn rollout_steps() -> impl Strategy<Value = Step> {
         Move::RollBack,
         Move::EndTeardown,
         Move::StepBack,
+        Move::TryRollBack,
         Move::Finalize,
         Move::Return,
         Move::Warn,

@@ -32,6 +32,11 @@ pub(super) struct Baseline {
     mix: BTreeMap<String, Tally>,
     #[prost(uint32, tag = "5")]
     first_intervals: u32,
+    #[prost(message, required, tag = "6")]
+    first_unsuccessful: Tally,
+    /// The part of the calls that failed in the median minute before the rollout.
+    #[prost(double, tag = "7")]
+    usually_failed: f64,
 }
 
 impl Baseline {
@@ -52,6 +57,7 @@ impl Baseline {
             failed: outage
                 .filter(|_| outage > failed.map(|baseline| failures.above(baseline)))
                 .or(failed),
+            usually_failed: failed.unwrap_or(0.0),
             latency: latency.map(|baseline| 1e3 * baseline.max(newest_latency)),
             ..Self::default()
         }
@@ -59,12 +65,19 @@ impl Baseline {
 
     /// Adds calls to the control from the first steps, until there are enough of them. They give
     /// the mix of methods, and what the time before the rollout did not.
-    pub(super) fn add_first_calls(&mut self, intervals: u32, failures: Tally, table: &Table) {
+    pub(super) fn add_first_calls(
+        &mut self,
+        intervals: u32,
+        failures: Tally,
+        unsuccessful: Tally,
+        table: &Table,
+    ) {
         if self.has_first_calls() {
             return;
         }
         self.first_intervals += intervals;
         self.first_failures += failures;
+        self.first_unsuccessful += unsuccessful;
         for (method, latency) in latencies(table) {
             if self.mix.len() < 2 * METHODS_MAX || self.mix.contains_key(method) {
                 *self.mix.entry(method.to_owned()).or_default() += latency;
@@ -77,14 +90,27 @@ impl Baseline {
     }
 
     /// Takes the failure rate of the last minutes, if the baseline was that of an outage.
-    pub(super) fn forget_outage(&mut self, minutes: Tally, threshold: Threshold) {
-        if let Some((baseline, now)) = self.failed.zip(minutes.mean())
-            && clearly_exceeds(
-                baseline * minutes.calls,
-                threshold.above(now) * minutes.calls,
-            )
-        {
-            self.failed = Some(now);
+    ///
+    /// Errors from load vanish while both releases run, and return when one has all calls. So until
+    /// the canary `has_all_calls`, the baseline does not fall below the usual rate.
+    pub(super) fn forget_outage(
+        &mut self,
+        minutes: Tally,
+        threshold: Threshold,
+        has_all_calls: bool,
+    ) {
+        let Some((baseline, now)) = self.failed.zip(minutes.mean()) else {
+            return;
+        };
+
+        let lowest = if has_all_calls {
+            0.0
+        } else {
+            self.usually_failed
+        };
+        let highest_usual = threshold.above(now) * minutes.calls;
+        if baseline > lowest && clearly_exceeds(baseline * minutes.calls, highest_usual) {
+            self.failed = Some(now.max(lowest));
         }
     }
 
@@ -100,6 +126,13 @@ impl Baseline {
             Some(Tally::new(latency.total, weight * latency.calls))
         });
         weighted.sum()
+    }
+
+    /// The part of the calls that usually gets a redirect or a client error.
+    pub(super) fn client_faults(&self) -> f64 {
+        let [unsuccessful, failed] =
+            [self.first_unsuccessful, self.first_failures].map(|tally| tally.mean().unwrap_or(0.0));
+        (unsuccessful - failed).max(0.0)
     }
 
     fn has_first_calls(&self) -> bool {

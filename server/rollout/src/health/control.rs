@@ -1,13 +1,15 @@
 //! Finds out whether the control is the worse release. The rollout must then not give it calls.
 
+use trimtab_load::fisher_test;
+use trimtab_load::rate::CHANCE;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
 
 use super::Health;
-use crate::assessment::{Context, ControlLoss, format_value, percent};
+use crate::assessment::{Classification, Context, ControlLoss, format_value, percent};
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::MINUTE;
+use crate::step::{MINUTE, SETTLING};
 
 /// The control's calls without a success, against those of the canary.
 const CONTROL_FAULTS: Threshold = Threshold::new(1.5, 0.01);
@@ -15,6 +17,25 @@ const CONTROL_FAULTS: Threshold = Threshold::new(1.5, 0.01);
 /// A trait may have been removed on purpose. So no lost trait justifies a rollback to a control
 /// with more calls without a success than this.
 const FAULTS_DESPITE_TRAITS_MAX: f64 = 0.05;
+
+/// All calls without a success after a step back, against those before it.
+const STEP_BACK_FAULTS: Threshold = Threshold::new(1.25, 0.01);
+
+/// The levels of Fisher's test at which a step back is not made, and at which it is undone.
+const CHANCE_OF_REFUSAL: f64 = 0.2;
+const CHANCE_OF_UNDO: f64 = 0.01;
+
+/// The calls of both releases in some intervals.
+#[derive(Clone, Copy)]
+struct Compared {
+    /// The part of the calls without a success.
+    unsuccessful: Sides<f64>,
+    /// The same without the redirects and client errors that the service has always had. `None`:
+    /// the release had no call.
+    harm: Sides<Option<f64>>,
+    /// The probability that an equal control would look so bad.
+    chance: f64,
+}
 
 impl Health {
     /// Says in what the control is worse than the canary. A slow answer is better than an error, so
@@ -35,11 +56,12 @@ impl Health {
         if let Some(loss) = loss.filter(|loss| loss.part > CONTROL_FAULTS.above(harmed)) {
             return Some(loss.message);
         }
-        match self.state.control_problem.as_str() {
+        let problem = match self.state.control_problem.as_str() {
             "" => self.slow_control(context).filter(|_| !canary_fails),
             _ if self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_TRAITS_MAX) => None,
             problem => Some(problem.to_owned()),
-        }
+        };
+        problem.or_else(|| self.harm_of_step_back(context))
     }
 
     /// The message, if the control was far slower than both its baseline and the canary for a whole
@@ -64,33 +86,105 @@ impl Health {
         })
     }
 
+    /// The message, if the step back itself has made more calls fail. The canary may have too few
+    /// calls now to show that it is the better release.
+    fn harm_of_step_back(&self, context: &Context<'_>) -> Option<String> {
+        let before = self.state.before_step_back?;
+        // A shorter time is not compared, because faults can come in bursts.
+        if context.clock.seen < MINUTE {
+            return None;
+        }
+
+        let since = self.unsuccessful(MINUTE);
+        let usual = self.state.baseline.client_faults();
+
+        let is_worse = since.mean()? - usual > STEP_BACK_FAULTS.above(before.mean()? - usual)
+            && fisher_test::chance(since.to_rate(), before.to_rate()) < CHANCE_OF_UNDO;
+        is_worse.then(|| {
+            format!(
+                "{} has had no success in {} of its calls since {} got more of them, and in {} before",
+                context.canary.service,
+                percent(since.to_rate().part()),
+                context.canary.control_names(),
+                percent(before.to_rate().part()),
+            )
+        })
+    }
+
     /// Finds out whether the control has clearly more calls without a success than the canary. Only
     /// a whole minute ends that. If the control has no calls, its last known rate counts.
     pub(super) fn compare_control(&mut self, context: &Context<'_>) {
-        let minute = Sides::from_fn(|side| {
-            let periods = self.window.last(MINUTE);
-            periods
-                .map(|period| &period.unsuccessful[side])
-                .sum::<Breakdown>()
-        });
-        let (canary, control) = (minute.canary.all, minute.control.without_worst());
+        // To refuse a move back needs less proof than to make one. During a step back, chance would
+        // undo a right one at this level.
+        let may_step_back = context.rollout.stepped_back_from.is_none()
+            && self.assess(context).classification > Classification::NotJudged;
+
+        let minute = self.compare_sides(MINUTE);
+        let worse = if minute.is_control_worse(CHANCE) {
+            Some(minute)
+        } else if may_step_back {
+            Some(self.compare_sides(SETTLING))
+                .filter(|minutes| minutes.is_control_worse(CHANCE_OF_REFUSAL))
+        } else {
+            None
+        };
+
         let state = &mut self.state;
-        if control.to_rate().is_worse(canary.to_rate(), CONTROL_FAULTS) && canary.calls > 0.0 {
-            let rates = minute.map(|side| percent(side.all.mean().unwrap_or(0.0)));
-            state.control_faults = control.mean().unwrap_or(0.0);
+        if let Some(worse) = worse {
+            state.control_faults = worse.harm.control.unwrap_or(0.0);
             state.control_problem = format!(
                 "{} {} has no success in {} of its calls, and {} in {}",
                 context.canary.service,
                 context.canary.control_names(),
-                rates.control,
+                percent(worse.unsuccessful.control),
                 context.canary.group,
-                rates.canary,
+                percent(worse.unsuccessful.canary),
             );
-        } else if let Some(canary) = canary.mean()
+        } else if let Some(canary) = minute.harm.canary
             && self.window.last(MINUTE).len() == MINUTE as usize
-            && control.mean().unwrap_or(state.control_faults) <= CONTROL_FAULTS.above(canary)
+            && minute.harm.control.unwrap_or(state.control_faults) <= CONTROL_FAULTS.above(canary)
         {
             state.control_problem.clear();
         }
+    }
+
+    /// Compares the releases in the last `count` intervals.
+    fn compare_sides(&self, count: u32) -> Compared {
+        let periods = self.window.last(count);
+        let all: Sides<Breakdown> = Sides::from_fn(|side| {
+            periods
+                .clone()
+                .map(|period| &period.unsuccessful[side])
+                .sum()
+        });
+        let failed: Sides<Breakdown> =
+            Sides::from_fn(|side| periods.clone().map(|period| &period.failed[side]).sum());
+
+        // One bad machine of the control must not protect a bad canary.
+        let [unsuccessful, failed] = [&all, &failed]
+            .map(|sides| Sides::new(sides.canary.all, sides.control.without_worst()));
+        let chance = |sides: Sides<Tally>| {
+            fisher_test::chance(sides.control.to_rate(), sides.canary.to_rate())
+        };
+
+        let usual = self.state.baseline.client_faults();
+        Compared {
+            harm: Sides::from_fn(|side| {
+                let unusual = unsuccessful[side].mean()? - usual;
+                Some(unusual.max(failed[side].mean().unwrap_or(0.0)))
+            }),
+            chance: chance(unsuccessful).min(chance(failed)),
+            unsuccessful: all.map(|side| side.all.mean().unwrap_or(0.0)),
+        }
+    }
+}
+
+impl Compared {
+    fn is_control_worse(&self, chance: f64) -> bool {
+        self.chance < chance
+            && self
+                .harm
+                .both()
+                .is_some_and(|harm| harm.control > CONTROL_FAULTS.above(harm.canary))
     }
 }

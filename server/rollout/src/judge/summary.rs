@@ -36,6 +36,17 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
             list(&passed)
         )
     }];
+    // For a quiet service, this says how little is known.
+    let failures = bakes
+        .iter()
+        .flat_map(|bake| &bake.signals)
+        .filter(|result| {
+            result.name == FAILURES
+                && result.answer() == SignalAnswer::Passes
+                && !result.message.is_empty()
+        });
+    sentences.extend(failures.map(|result| format!("In the bake, {}", result.message)));
+
     let problems = services
         .iter()
         .map(|service| &service.verdict.control_problem);

@@ -1,12 +1,13 @@
 //! The signal `calls`: the canary can be observed, and it serves its share of enough calls.
 
 use prost::Message;
+use trimtab_load::load::Load;
 use trimtab_proto::v1::MetricUnit;
 use trimtab_registry::rollout::{IfNoData, SAFE_SHARE_MAX};
 
 use super::Comparison;
 use crate::assessment::{Assessment, Classification, Context, metric};
-use crate::interval::{Interval, Origin};
+use crate::interval::{Interval, Origin, Sample};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, LONG_WINDOW, SETTLING, describe_time, intervals_of};
@@ -57,6 +58,7 @@ impl Comparison for Calls {
             Some(message) => Assessment::new(Classification::Suspected, message),
             None => silence(context)
                 .or_else(|| too_few(context))
+                .or_else(|| broken_counts(context))
                 .unwrap_or_default(),
         };
         let calls = context.calls.map(|calls| Some(calls as f64));
@@ -76,8 +78,7 @@ impl Calls {
 
     fn count(&mut self, context: &Context<'_>, interval: &Interval) {
         let Sides { canary, control } = &interval.sides;
-        if context.origin == Origin::Instances && context.metrics.canary.is_unusable {
-            // With several workers on one port, a scrape counts only the calls of one of them.
+        if broken_counts(context).is_some() {
             *self = Self::default();
         }
         if context.elapsed == 0
@@ -86,8 +87,8 @@ impl Calls {
         {
             return;
         }
-        let own = canary.load.independent_calls() as f64;
-        let all = own + control.load.independent_calls() as f64;
+        let own = begun_calls(canary);
+        let all = own + begun_calls(control);
         let share = context.step.part();
         let odds = share / (1.0 - share) * canary.coverage / control.coverage;
         let [expected, least] = [odds, SERVED_MIN * odds].map(|odds| odds / (1.0 + odds));
@@ -102,7 +103,7 @@ impl Calls {
 
         let (surplus, noise) = (
             self.served.total - self.least,
-            2.0 * self.variance.sqrt() + 3.0,
+            2.0 * self.variance.max(0.0).sqrt() + 3.0,
         );
         if surplus < -noise {
             self.short_intervals += 1;
@@ -120,13 +121,24 @@ impl Calls {
     }
 }
 
+/// The calls that have begun in an interval, without the sticky ones.
+fn begun_calls(sample: &Sample) -> f64 {
+    let ended = Load {
+        calls: sample.load.calls + sample.cold_failures,
+        ..sample.load
+    };
+    let independent = ended.independent_calls() as f64;
+    let part = independent / (independent + ended.sticky_calls as f64).max(1.0);
+    independent + part * sample.opened
+}
+
 fn silence(context: &Context<'_>) -> Option<Assessment> {
     let (clock, service, plan) = (
         &context.clock,
         &context.canary.service,
         &context.rollout.plan,
     );
-    if clock.silent == 0 {
+    if !clock.lacks_calls() {
         return None;
     }
     if clock.baseline_calls > 0.0 {
@@ -159,11 +171,35 @@ fn silence(context: &Context<'_>) -> Option<Assessment> {
     Some(Assessment::new(classification, message))
 }
 
+/// With several workers on one port, a scrape counts only the calls of one of them. A sum over
+/// workers falls when one of them crashes.
+fn broken_counts(context: &Context<'_>) -> Option<Assessment> {
+    let are_broken = context.origin == Origin::Instances && context.metrics.canary.is_unusable;
+    are_broken.then(|| {
+        let problem = context
+            .metrics
+            .canary
+            .problem
+            .as_deref()
+            .unwrap_or("its instances cannot be read");
+        let message = format!(
+            "the calls of {} are not known: the metrics of {problem}",
+            context.name()
+        );
+        Assessment::new(Classification::NotJudged, message)
+    })
+}
+
 /// After five times its time, or five minutes, a step passes with fewer calls. But a canary that
 /// has had none gets no large share.
 fn too_few(context: &Context<'_>) -> Option<Assessment> {
     let (plan, calls) = (&context.rollout.plan, context.calls.canary);
     let is_next_safe = plan.share(context.step.index + 1) <= SAFE_SHARE_MAX;
+    // A quiet service would wait for nothing here, and the baseline guards the next step.
+    if is_next_safe && context.has_baseline {
+        return None;
+    }
+
     let needed =
         if context.clock.counted < LONG_WINDOW.min(5 * intervals_of(plan, plan.step_seconds)) {
             CALLS_MIN

@@ -25,6 +25,9 @@ pub(super) struct Count {
     pub(super) test: SequentialTest,
     #[prost(message, required, tag = "2")]
     pub(super) step: Totals,
+    /// The faults and calls of the canary that the evidence is from.
+    #[prost(message, required, tag = "3")]
+    pub(super) all_steps: Tally,
 }
 
 /// The calls and faults of some intervals with the same shares.
@@ -62,6 +65,7 @@ impl Count {
             control,
         };
         self.step.merge(&totals);
+        self.all_steps += totals.canary.all;
         (totals, tolerance)
     }
 

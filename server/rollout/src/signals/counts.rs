@@ -3,12 +3,14 @@
 //! | the signal is | if |
 //! |---|---|
 //! | worse | a sequential test has enough evidence, or the bake has proof for a rare method |
+//! | worse under load | above the bake, the last minute is beyond the threshold, and not by chance |
 //! | suspected | an instance of the canary is a proven outlier, and still has faults |
 //! | inconclusive | the last minute is clearly beyond the threshold |
-//! | inconclusive | the bake lacks its proof of few failures |
+//! | inconclusive | the bake lacks its proof of few failures, or a quiet bake has a hint of faults |
 
 mod bake;
 mod describe;
+mod quiet;
 
 use std::collections::BTreeMap;
 
@@ -22,15 +24,18 @@ use self::bake::Bake;
 use super::count::{Count, Totals};
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, with_one_point};
-use crate::interval::{Interval, faults_of};
+use crate::interval::{Interval, Origin, faults_of};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
-use crate::statistics::tally::{Breakdown, PARTS_MAX, describe_part};
-use crate::step::MINUTE;
+use crate::statistics::tally::{Breakdown, PARTS_MAX, Tally, describe_part, is_set_of_users};
+use crate::step::{DECAY, MINUTE, Phase};
 
 /// A checkpoint is stored often, so it has only so many methods, and so many parts of each count.
 const STORED_MAX: usize = 3;
+
+/// In an interval with fewer calls, the weights say more about the shares than the calls do.
+const FEW_CALLS: u64 = 20;
 
 /// The weight of the evidence of all calls, and that of all methods together.
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +53,8 @@ pub(super) struct Counts {
     state: State,
     last_minute: Window<Totals>,
     outliers: Sides<Outliers>,
+    /// The control's faults of the last minutes, by set of sticky users.
+    control_users: Breakdown,
     /// The canary's faults in this step: by method and status, by caller, and the calls that found
     /// it unreachable. They explain a verdict.
     statuses: Table,
@@ -85,7 +92,7 @@ impl Comparison for Counts {
         let before = self.evidence(context).0;
         if interval.calls() > 0 {
             self.add_all(context, interval);
-            self.add_methods(interval);
+            self.add_methods(context, interval);
         }
         let (evidence, method) = self.evidence(context);
         let worse = (evidence >= EVIDENCE_THRESHOLD)
@@ -130,6 +137,7 @@ impl Counts {
             state: State::decode(state).unwrap_or_default(),
             last_minute: Window::new(MINUTE),
             outliers: Sides::default(),
+            control_users: Breakdown::default(),
             statuses: Table::default(),
             identities: BTreeMap::new(),
             unreachable: 0,
@@ -140,19 +148,26 @@ impl Counts {
         let faults = Sides::from_fn(|side| {
             let (sample, ready) = (&interval.sides[side], &context.ready[side]);
             let is_ignored = |method: &str, _: &Row| self.settings.ignores(method);
-            let faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
+            let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
             self.outliers[side].add(&faults, sample.unnamed_calls(), ready);
+
+            // After its share has risen, the canary's faults are known at once, and its successful
+            // streams only when they end. So calls count when they begin.
+            faults.all.calls = (faults.all.calls + sample.opened.round()).max(faults.all.total);
             faults
         });
-        // A faulty instance of the control must not hide a bad canary.
-        let control = faults.control.all - self.outliers.control.part_of(&faults.control);
-        let calls = Sides::new(faults.canary.all.calls, control.calls);
+
+        let control = self.without_outlier(&faults.control);
+        let calls = self.expected_parts(
+            context,
+            interval,
+            Sides::new(faults.canary.all.calls, control.calls),
+        );
         let threshold = self.settings.threshold;
         let (totals, tolerance) = self.state.all.add(threshold, faults.canary, control, calls);
         if self.fault == Fault::Failure {
             let bake = &mut self.state.bake;
             bake.add(&totals.canary, tolerance, threshold);
-            bake.note_outliers(context, &self.outliers.canary);
         }
         match self.last_minute.newest_mut() {
             // Silence must not push faults out of the window.
@@ -169,12 +184,52 @@ impl Counts {
         }
     }
 
-    fn add_methods(&mut self, interval: &Interval) {
+    /// One faulty instance of the control, or one of its sticky users, must not hide a bad canary.
+    fn without_outlier(&mut self, control: &Breakdown) -> Tally {
+        let mut recent = control.clone();
+        recent.parts.retain(|part, _| is_set_of_users(*part));
+        recent.merge(&self.control_users, DECAY);
+        self.control_users = recent;
+
+        match self.control_users.outlier() {
+            Some(users) => control.without(users),
+            None => control.all - self.outliers.control.part_of(control),
+        }
+    }
+
+    /// In which proportion two equal releases would share the faults of an interval with these
+    /// `calls`. Both numbers are 0 if the interval is no evidence.
+    fn expected_parts(
+        &self,
+        context: &Context<'_>,
+        interval: &Interval,
+        calls: Sides<f64>,
+    ) -> Sides<f64> {
+        // Above the bake, load alone can make the canary fail some calls, but hardly most of them.
+        if context.step.phase > Phase::Bake && self.minute().canary.all.mean() <= Some(0.5) {
+            return Sides::default();
+        }
+
+        // With few calls, one release often has none, and the test would learn nothing. The weights
+        // then stand for a number of calls from which leaving out some makes no difference.
+        let is_sticky = Side::BOTH
+            .iter()
+            .any(|side| interval.sides[*side].load.sticky_calls > 0);
+        if interval.calls() < FEW_CALLS && !is_sticky && context.origin != Origin::Instances {
+            let share = context.step.part();
+            return Sides::new(share, 1.0 - share).map(|part| 1e9 * part);
+        }
+        calls
+    }
+
+    fn add_methods(&mut self, context: &Context<'_>, interval: &Interval) {
         let tables = interval.sides.as_ref().map(|sample| &sample.table);
         // Callers do not report the methods of each instance. So the faults of one instance can be
         // left out only together with their whole interval.
-        let is_skipped = interval.sides.canary.has_cold_failures
+        let is_skipped = interval.sides.canary.cold_failures > 0
             || self.outliers.canary.standing_out().next().is_some();
+        let calls =
+            self.expected_parts(context, interval, tables.map(|table| table.calls() as f64));
         let methods = &mut self.state.methods;
         for (name, _) in Side::BOTH
             .into_iter()
@@ -186,7 +241,6 @@ impl Counts {
                 methods.entry(name.to_string()).or_default().begin_step();
             }
         }
-        let calls = tables.map(|table| table.calls() as f64);
         for (name, count) in methods {
             let faults = tables.map(|table| {
                 let mut faults = Breakdown::default();
@@ -229,8 +283,14 @@ impl Counts {
     fn worse(&self, context: &Context<'_>, method: Option<&str>) -> Assessment {
         let method = method.or_else(|| self.main_method());
         let mut assessment = self.describe(context, Classification::WorseCount, method);
-        if context.step.index > 0 && !self.state.all.step.is_worse() && method.is_none() {
-            assessment.remark("the proof also has the calls of earlier steps");
+        let count = method
+            .and_then(|method| self.state.methods.get(method))
+            .unwrap_or(&self.state.all);
+        if count.all_steps.total > count.step.canary.all.total {
+            let Tally { total, calls } = count.all_steps;
+            assessment.remark(&format!(
+                "with the earlier steps, the proof has {total:.0} of {calls:.0} calls"
+            ));
         }
         if self.fault == Fault::Failure && self.unreachable > 0 {
             let calls = self.unreachable;
@@ -257,12 +317,29 @@ impl Counts {
         let mut assessment = if let Some(message) = self.faulty_instance(context) {
             Assessment::new(Classification::Suspected, message)
         } else if self.minute().is_clearly_beyond() {
-            return self.describe(context, Classification::Inconclusive, self.main_method());
+            let classification = if context.step.phase > Phase::Bake
+                && self.last_minute.is_full()
+                && self.minute().is_worse()
+            {
+                Classification::WorseUnderLoad
+            } else {
+                Classification::Inconclusive
+            };
+            return self.describe(context, classification, self.main_method());
         } else if let Some(missing) = self.missing_for_bake(context) {
             missing
         } else if step.canary.all.calls == 0.0 {
-            let message = format!("no call to {} was reported", context.name());
+            let message = match context.calls.canary {
+                0 => format!("no call to {} was reported", context.name()),
+                calls => format!("none of the {calls} calls to {} counts", context.name()),
+            };
             Assessment::new(Classification::NotJudged, message)
+        } else if self.fault == Fault::Failure && (quiet::is_quiet(context) || step.excess() > 0.0)
+        {
+            Assessment::new(
+                Classification::Passes,
+                quiet::describe_bound(step.canary.all),
+            )
         } else {
             Assessment::default()
         };
@@ -285,10 +362,16 @@ impl Counts {
     }
 
     fn missing_for_bake(&self, context: &Context<'_>) -> Option<Assessment> {
-        let (bake, step) = (&self.state.bake, &self.state.all.step);
-        let bake = Some(bake).filter(|_| self.fault == Fault::Failure)?;
-        let zone = bake.untested_zone(context, &step.canary, &self.outliers.canary);
-        zone.or_else(|| bake.missing_proof(context, step))
+        let step = &self.state.all.step;
+        if context.step.phase != Phase::Bake {
+            None
+        } else if quiet::is_quiet(context) {
+            quiet::reason_to_wait(context, self.fault, step)
+        } else if self.fault == Fault::Failure {
+            self.state.bake.missing_proof(context, step)
+        } else {
+            None
+        }
     }
 
     fn minute(&self) -> Totals {

@@ -4,7 +4,6 @@ mod tail;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use prost::Message;
 use trimtab_load::methods::METHODS_MAX;
 use trimtab_load::scrape::names::Metric;
 use trimtab_load::table::{Method, Row, Sums};
@@ -62,7 +61,6 @@ struct StepWindows {
 impl Comparison for Latency {
     fn begin_step(&mut self) {
         self.step = StepWindows::new();
-        self.verdict.unsettled.clear();
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
@@ -109,19 +107,15 @@ impl Comparison for Latency {
         self.verdict
             .judge(context, all, is_cold.then(|| obstacle.to_owned()))
     }
-
-    fn state(&self) -> Vec<u8> {
-        self.verdict.unsettled.encode_to_vec()
-    }
 }
 
 impl Latency {
-    pub(super) fn new(signal: &'static str, settings: Settings, state: &[u8]) -> Self {
+    pub(super) fn new(signal: &'static str, settings: Settings) -> Self {
         Self {
             settings,
             bodies: BTreeMap::new(),
             step: StepWindows::new(),
-            verdict: Verdict::new(signal, state),
+            verdict: Verdict::new(signal),
         }
     }
 

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use prost::Message;
 use trimtab_load::methods::METHODS_MAX;
 
 use super::Comparison;
@@ -49,27 +48,20 @@ pub(super) struct Means {
 #[derive(Debug)]
 pub(super) struct Verdict {
     signal: &'static str,
-    pub(super) unsettled: Unsettled,
 }
-
-/// The means that have kept this step from passing. Only a value within the threshold ends that:
-/// neither a lucky result of the sign test does, nor a lack of data.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Unsettled(#[prost(string, repeated, tag = "1")] Vec<String>);
 
 impl Means {
     pub(super) fn new(
         signal: &'static str,
         (observe, decides): (Observe, Decides),
         settings: Settings,
-        state: &[u8],
     ) -> Self {
         Self {
             observe,
             decides,
             settings,
             series: BTreeMap::new(),
-            verdict: Verdict::new(signal, state),
+            verdict: Verdict::new(signal),
         }
     }
 }
@@ -77,7 +69,6 @@ impl Means {
 impl Comparison for Means {
     fn begin_step(&mut self) {
         self.series.clear();
-        self.verdict.unsettled.clear();
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
@@ -100,67 +91,31 @@ impl Comparison for Means {
         let compared = series.filter_map(|(rule, series)| series.compare(context, rule));
         self.verdict.judge(context, compared.collect(), obstacle)
     }
-
-    fn state(&self) -> Vec<u8> {
-        self.verdict.unsettled.encode_to_vec()
-    }
 }
 
 impl Verdict {
-    pub(super) fn new(signal: &'static str, state: &[u8]) -> Self {
-        let unsettled = Unsettled::decode(state).unwrap_or_default();
-        Self { signal, unsettled }
+    pub(super) fn new(signal: &'static str) -> Self {
+        Self { signal }
     }
 
     /// `obstacle` is the reason why the signal is not judged, if there is one.
     pub(super) fn judge(
-        &mut self,
+        &self,
         context: &Context<'_>,
         mut all: Vec<Compared>,
         obstacle: Option<String>,
     ) -> Assessment {
-        let Unsettled(unsettled) = &mut self.unsettled;
-        for compared in &mut all {
-            let (subject, is_known) = (
-                &compared.rule.subject,
-                unsettled.contains(&compared.rule.subject),
-            );
-            let is_tolerated = matches!(compared.rule.caveat, Some((Classification::Passes, _)));
-            if !compared.metric.is_beyond && compared.has_enough || is_tolerated {
-                unsettled.retain(|other| other != subject);
-            } else if is_known && compared.classification < Classification::Inconclusive {
-                (compared.classification, compared.remark) = (Classification::Inconclusive, None);
-            } else if !is_known
-                && compared.classification >= Classification::Inconclusive
-                && context.is_time_over()
-            {
-                unsettled.extend((unsettled.len() < METHODS_MAX).then(|| subject.clone()));
-            }
-        }
         all.sort_by_key(|compared| Reverse(compared.classification));
         let obstacle = obstacle.or_else(|| {
             let reason = "both releases need successful calls in 10 intervals of this step";
             (!all.iter().any(|compared| compared.has_enough)).then(|| reason.to_owned())
         });
-        let is_missing = |subject: &&String| {
-            all.iter()
-                .all(|compared| compared.rule.subject != **subject)
-        };
-        let mut assessment = match (all.first(), unsettled.iter().find(is_missing), obstacle) {
+        let mut assessment = match (all.first(), obstacle) {
             (Some(first), ..) if first.classification > Classification::NotJudged => {
                 self.describe(context, first)
             }
-            (_, Some(subject), obstacle) => {
-                let message = format!(
-                    "the {subject} of {} was beyond its threshold, and cannot be compared now",
-                    context.name()
-                );
-                let mut assessment = Assessment::new(Classification::Inconclusive, message);
-                assessment.remark(&obstacle.unwrap_or_default());
-                assessment
-            }
-            (_, _, Some(obstacle)) => Assessment::new(Classification::NotJudged, obstacle),
-            (first, _, None) => Assessment::new(
+            (_, Some(obstacle)) => Assessment::new(Classification::NotJudged, obstacle),
+            (first, None) => Assessment::new(
                 first.map_or(Classification::Passes, |first| first.classification),
                 "",
             ),

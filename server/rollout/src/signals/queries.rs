@@ -20,21 +20,37 @@ use crate::step::{OBSERVATIONS_MIN, Phase};
 #[derive(Debug)]
 pub(super) struct Queries {
     means: Means,
-    /// For each query: its windows with values in this step, and the problem of its last window.
-    windows: BTreeMap<String, (usize, Option<Problem>)>,
+    /// By query.
+    windows: BTreeMap<String, Windows>,
+}
+
+/// What the windows of one query have returned in this step.
+#[derive(Clone, Debug, Default)]
+struct Windows {
+    /// The number of those with values.
+    count: usize,
+    /// Whether the canary could have been worse in one of them. No value falls below 0, and a
+    /// misspelled metric gives 0 for both releases.
+    can_be_worse: bool,
+    /// The problem of the last one.
+    problem: Option<Problem>,
 }
 
 impl Queries {
-    pub(super) fn new(signal: &'static str, settings: Settings, state: &[u8]) -> Self {
+    pub(super) fn new(signal: &'static str, settings: Settings) -> Self {
         Self {
-            means: Means::new(signal, (observe, Decides::AtEndOfBake), settings, state),
+            means: Means::new(signal, (observe, Decides::AtEndOfBake), settings),
             windows: BTreeMap::new(),
         }
     }
 
     /// Why a query keeps the step from passing.
     fn obstacle(&self, context: &Context<'_>, name: &str) -> Option<String> {
-        let (count, problem) = self.windows.get(name).cloned().unwrap_or_default();
+        let Windows {
+            count,
+            can_be_worse,
+            problem,
+        } = self.windows.get(name).cloned().unwrap_or_default();
         let is_bake = context.step.phase == Phase::Bake;
         match problem {
             Some(Problem::Failed(problem)) => Some(problem),
@@ -42,6 +58,10 @@ impl Queries {
             _ if is_bake && context.is_time_over() && count < OBSERVATIONS_MIN => Some(format!(
                 "has had values in {count} windows, and needs {OBSERVATIONS_MIN}"
             )),
+            _ if is_bake && count > 0 && !can_be_worse => Some(
+                "is 0 for the control, so it cannot fall. Check the names of its metrics"
+                    .to_owned(),
+            ),
             _ => None,
         }
     }
@@ -55,9 +75,13 @@ impl Comparison for Queries {
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         for answer in &interval.answers {
-            let (count, problem) = self.windows.entry(answer.name.clone()).or_default();
-            *count += usize::from(answer.values.is_ok());
-            *problem = answer.values.as_ref().err().cloned();
+            let windows = self.windows.entry(answer.name.clone()).or_default();
+            windows.count += usize::from(answer.values.is_ok());
+            windows.can_be_worse |= answer
+                .values
+                .as_ref()
+                .is_ok_and(|values| !answer.must_not_fall || values.control > 0.0);
+            windows.problem = answer.values.as_ref().err().cloned();
         }
         let mut assessment = self.means.add(context, interval);
         let mut names = context.rollout.plan.queries.iter();
@@ -69,10 +93,6 @@ impl Comparison for Queries {
             assessment.message = format!("the query `{name}` {obstacle}");
         }
         assessment
-    }
-
-    fn state(&self) -> Vec<u8> {
-        self.means.state()
     }
 }
 

@@ -20,6 +20,9 @@ use crate::step::{LONG_WINDOW, OBSERVATIONS_MIN, TREND};
 const CHANCES: (f64, f64) = (0.05, 1e-4);
 const CHANCES_OF_DETAIL: (f64, f64) = (1e-3, 1e-5);
 
+/// A mean that is so many times its threshold does not pass, whatever the sign test says.
+const FAR_BEYOND: f64 = 2.0;
+
 /// A canary is still warming up if its last [`TREND`] is a tenth better than the one before.
 const IMPROVED: f64 = 0.9;
 
@@ -145,6 +148,10 @@ impl Rule {
             }
             Some(chance) if chance < worse => (Classification::WorseMean, None),
             Some(chance) if chance < inconclusive => (Classification::Inconclusive, None),
+            // The sign test cannot see a fault in few intervals, however large it is.
+            Some(_) if self.scope == Scope::AllCalls && self.is_far_beyond(values) => {
+                (Classification::Inconclusive, None)
+            }
             Some(_) if !has_enough && self.scope == Scope::AllCalls => {
                 (Classification::TooFewCalls, None)
             }
@@ -175,6 +182,11 @@ impl Rule {
         let compared = Sides::new(values.canary, self.threshold_of(values));
         let Sides { canary, control } = self.higher_is_worse(compared);
         canary > control
+    }
+
+    fn is_far_beyond(&self, values: Sides<f64>) -> bool {
+        let compared = self.higher_is_worse(Sides::new(values.canary, self.threshold_of(values)));
+        compared.canary > FAR_BEYOND * compared.control
     }
 
     fn threshold_of(&self, values: Sides<f64>) -> f64 {

@@ -11,7 +11,7 @@
 //!   It needs no rate, so an outage of both releases does not mislead it.
 //!
 //! One instance or one user is not the release. So the test also runs without each part that has
-//! had a fault, and the smallest evidence counts.
+//! had a fault, and each of these tests must have some evidence too.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +31,10 @@ const ALTERNATIVES: [f64; 3] = [2.0, 16.0 / 3.0, 50.0 / 3.0];
 
 /// The largest factor of one interval. So one burst cannot decide.
 const FACTOR_MAX: f64 = 5.0;
+
+/// Without one part, a twentieth of the evidence is enough. The whole canary has already excluded
+/// chance, and this only has to show that the part is not the sole cause.
+const REST_FACTOR: f64 = 20.0;
 
 /// The capital that each step and each interval add, so that a late fault is found. Five steps and
 /// an hour add up to 1.
@@ -84,7 +88,8 @@ impl SequentialTest {
     /// Adds an interval. Returns `None` until the control has had a call.
     ///
     /// `calls` are all calls to each release, also those of other methods. They give each release's
-    /// expected part of the faults, even if only one release had a call of a rare method.
+    /// expected part of the faults, even if only one release had a call of a rare method. If they
+    /// are 0, the interval is no evidence.
     pub(crate) fn add(
         &mut self,
         threshold: Threshold,
@@ -136,7 +141,7 @@ impl SequentialTest {
     pub(crate) fn evidence(&self) -> f64 {
         let rests = self.without.values().filter(|rest| rest.idle <= SETTLING);
         rests
-            .map(Wealth::evidence)
+            .map(|rest| REST_FACTOR * rest.evidence())
             .fold(self.whole.evidence(), f64::min)
     }
 

@@ -38,9 +38,13 @@ pub(crate) fn instance_part(id: &InstanceId) -> Part {
     trimtab_proto::checksum(id.as_str().as_bytes()).max(BUCKET_SETS.into())
 }
 
+pub(crate) fn is_set_of_users(part: Part) -> bool {
+    part < BUCKET_SETS.into()
+}
+
 /// Names a part in a sentence that begins with "without".
 pub(crate) fn describe_part(part: Part) -> String {
-    if part < BUCKET_SETS.into() {
+    if is_set_of_users(part) {
         format!("the sticky users whose bucket ends in {part}")
     } else {
         "its worst instance".to_owned()
@@ -62,6 +66,12 @@ impl Tally {
     /// The same mean over another number of calls.
     pub(crate) fn scaled_to(self, calls: f64) -> Tally {
         Tally::new(self.mean().unwrap_or(0.0) * calls, calls)
+    }
+
+    /// An upper confidence bound of a rate of faults, at about 95%. Without a fault, it is the rule
+    /// of three (Hanley and Lippman-Hand, 1983).
+    pub(crate) fn upper_bound(self) -> f64 {
+        (self.total + 3.0 + 2.0 * self.total.sqrt()) / self.calls
     }
 
     /// Rounds a tally of faults.
@@ -150,6 +160,20 @@ impl Breakdown {
         let rests = rests.filter_map(|part| Some((*part, self.without(*part).mean()?)));
         let (part, rest) = rests.min_by(|(_, a), (_, b)| a.total_cmp(b))?;
         (Some(rest) < self.all.mean()).then_some(part)
+    }
+
+    /// The worst part, if it clearly has more faults than the rest. Some part is always the worst.
+    pub(crate) fn outlier(&self) -> Option<Part> {
+        let worst = self.worst()?;
+        let rest = self.without(worst);
+        (self.all - rest)
+            .to_rate()
+            .is_clearly_above(rest.to_rate())
+            .then_some(worst)
+    }
+
+    pub(crate) fn without_outlier(&self) -> Tally {
+        self.outlier().map_or(self.all, |part| self.without(part))
     }
 
     pub(crate) fn without_worst(&self) -> Tally {

@@ -146,14 +146,14 @@ fn slow_release_is_found_without_reported_latencies() {
 #[test]
 fn if_held_rollback_ends_a_rollout_that_would_be_held() {
     let mut world = World {
-        calls_per_second: 0.5,
+        calls_per_second: 0.0,
         ..World::new(Plan {
             if_held: IfHeld::RollBack,
             ..Plan::default()
         })
     };
-    assert_eq!(world.answer(), "rolled back at 5000");
-    world.assert_says("the bake needs at least 600");
+    assert_eq!(world.answer(), "rolled back at 100");
+    world.assert_says("no call to s was reported");
 }
 
 #[test]
@@ -193,13 +193,13 @@ fn rollout_without_calls_is_held_at_its_first_step_unless_told_to_continue() {
 }
 
 #[test]
-fn few_calls_are_no_proof() {
+fn quiet_release_ships_and_its_verdict_says_how_little_is_known() {
     let mut world = World {
         calls_per_second: 0.5,
         ..World::new(Plan::default())
     };
-    assert_eq!(world.answer(), "held at 5000");
-    world.assert_says("the bake needs at least 600");
+    assert_eq!(world.answer(), "done at 9000");
+    world.assert_says("0 of 150 calls failed, so the true rate may be up to 2.0%");
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn calls_that_hang_only_under_full_load_roll_the_release_back() {
     };
     world.run_until(|world| world.stage() == "progressing at 9000");
     world.canary = taking(15_000.0);
-    assert_eq!(world.answer(), "rolled back at 9000");
+    assert_eq!(world.answer(), "rolled back at 5000");
     world.assert_says("open calls");
 }
 

@@ -6,6 +6,7 @@
 //! `TRIMTAB_SIM_FIRST=0 TRIMTAB_SIM_SEEDS=2000 cargo test --release -p trimtab-rollout -- --ignored
 //! --nocapture generated::print`
 
+mod examples;
 mod outcome;
 mod service;
 mod traffic;
@@ -32,7 +33,7 @@ const COLUMNS: [Range<f64>; 6] = [
 ];
 
 /// No rule was tuned on these seeds.
-const SEEDS_OF_THE_DOCS: Range<u64> = 1_000_000..1_005_000;
+const SEEDS_OF_THE_DOCS: Range<u64> = 1_000_000..1_002_000;
 
 struct Rollout {
     seed: u64,

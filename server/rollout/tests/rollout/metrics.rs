@@ -233,18 +233,17 @@ fn instance_that_stops_answering_makes_the_step_wait() {
 }
 
 #[test]
-fn wait_does_not_end_because_the_metric_cannot_be_compared() {
+fn calls_are_not_judged_if_the_counters_of_the_canary_keep_falling() {
+    let crashed = Work {
+        calls: -50.0,
+        cpu: -0.05,
+        ..USUAL
+    };
     let mut bake = Bake::start();
-    bake.run(25, canary(COSTLY))
-        .run(
-            25,
-            canary(Work {
-                calls: 50.0,
-                ..COSTLY
-            }),
-        )
-        .assert("cpu", Inconclusive, "cannot be compared now");
-    bake.run(65, canary(USUAL)).assert("cpu", Passes, "");
+    for _ in 0..12 {
+        bake.run(1, canary(USUAL)).run(1, canary(crashed));
+    }
+    bake.assert("calls", NotJudged, "are not known");
 }
 
 #[test]

@@ -28,7 +28,10 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
         context()
     );
 
-    let is_excepted = is_control_worse || after.plan.report_only || after.has_shipped;
+    // Above the bake, the canary may be worse only because it has more load.
+    let is_above_bake = after.step > Some(after.plan.bake_step());
+    let is_excepted =
+        is_control_worse || after.plan.report_only || after.has_shipped || is_above_bake;
     if after.state == State::Held && !is_excepted {
         let can_roll_back = registry.check_roll_back(after).is_ok();
         let is_held_as_worse = is_canary_worse && after.finding.cause == Cause::Analysis;

@@ -96,6 +96,13 @@ fn query_that_returns_nothing_does_not_pass() {
 }
 
 #[test]
+fn zero_for_both_releases_passes_only_if_the_value_must_not_rise() {
+    let zeros: fn([f64; 2]) -> Answer = |_| Ok([Some(0.0); 2]);
+    assert_ends(&run(true, zeros).0, State::Held, 50, "so it cannot fall");
+    assert_ends(&run(false, zeros).0, State::Done, 100, "");
+}
+
+#[test]
 fn query_without_the_release_or_the_window_is_refused() {
     for promql in ["up", "up[{{window}}]", "a{{release}}{{window}}{{group}}"] {
         assert!(Query::new(promql, MINUTE, true).is_err(), "{promql}");

@@ -3,7 +3,7 @@
 use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::instance::DeclaredStatus;
 
-use crate::world::{HEALTHY, World};
+use crate::world::{HEALTHY, World, failing};
 
 /// Runs for 40 minutes. Each of these instances ends with its period in seconds, and is back after
 /// 3 s.
@@ -39,6 +39,25 @@ fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
         ));
         world.assert_says("The last exit code was 137");
     }
+}
+
+#[test]
+fn verdict_names_crashes_before_the_calls_that_they_made_fail() {
+    let mut world = World::small(3, HEALTHY);
+    world.run_to("progressing at 5000");
+    world.log.remove("v2-0", Some(137));
+    world.log.register("s", "v2", 0);
+    world.canary = failing(0.3);
+
+    assert_eq!(world.answer(), "rolled back at 5000");
+    assert!(
+        world
+            .message()
+            .starts_with("instance v2-0 of s v2 ended once"),
+        "{}",
+        world.message()
+    );
+    world.assert_says("s v2 failed");
 }
 
 #[test]

@@ -47,6 +47,8 @@ pub(crate) struct End {
     pub(crate) notifications: Vec<NotificationKind>,
     pub(crate) shipped_at: Option<f64>,
     pub(crate) held_at: Option<f64>,
+    /// The reason for that hold.
+    pub(crate) first_hold: Option<String>,
 }
 
 impl Run {
@@ -115,6 +117,7 @@ impl Run {
             notifications: Vec::new(),
             shipped_at: None,
             held_at: None,
+            first_hold: None,
         };
         let judge = Judge::new(&rollout, &history);
         Run { log, judge, end }
@@ -176,6 +179,8 @@ impl Run {
             (end.state, end.minute) = (rollout.state, now.minute);
         }
         if end.state == State::Held {
+            end.first_hold
+                .get_or_insert_with(|| rollout.finding.message.clone());
             end.minute = *end.held_at.get_or_insert(now.minute);
         }
         end.shares.push(share);

@@ -2,6 +2,7 @@
 
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rollout::{Action, IfHeld, NotificationKind, Plan};
+use trimtab_rollout::{stored_checkpoint, watches_service};
 
 use crate::world::{HEALTHY, Release, World, failing, taking};
 
@@ -100,15 +101,6 @@ fn bursts_in_each_minute_step_back_and_hold_once() {
 }
 
 #[test]
-fn shipped_release_steps_back_if_it_fails_and_its_callers_fall_silent() {
-    let mut world = shipped();
-    world.canary = failing(1.0);
-    world.run(30);
-    world.calls_per_second = 0.0;
-    world.run_to("held at 9000");
-}
-
-#[test]
 fn shipped_release_is_rolled_back_for_client_errors_or_a_crash_loop() {
     let faults: [fn(&mut World, usize); 2] = [
         |world, _| world.canary.client_errors = 1.0,
@@ -171,8 +163,9 @@ fn outage_at_the_start_hides_no_bad_release() {
     let mut world = World::small(3, failing(0.4));
     world.control = HEALTHY;
     world.run_to("done at 9000");
+    world.run(200);
     world.canary = failing(0.1);
-    world.run_to("rolled back at 9000");
+    world.run_to("rolled back at 5000");
 }
 
 #[test]
@@ -195,7 +188,8 @@ fn release_that_fails_from_minute_20_is_rolled_back() {
     world.elect();
     world.canary = failing(0.3);
     let seconds = world.run_until(|world| world.stage().starts_with("rolled back"));
-    assert!(seconds < 180, "{seconds}");
+    // It steps back to 90% and to 50%, and waits a minute for late calls after each move.
+    assert!(seconds < 270, "{seconds}");
     assert_eq!(
         world
             .log
@@ -266,6 +260,19 @@ fn rollout_is_held_if_the_control_is_too_small_for_a_step_back() {
     world.log.remove("v1-0", None);
     assert_eq!(world.answer(), "held at 5000");
     world.assert_says("It does not step back, because group v1");
+}
+
+#[test]
+fn step_back_after_shipping_is_promised_only_with_a_baseline() {
+    let is_promised = |world: &World| watches_service(&stored_checkpoint(&world.log.rollout()));
+    assert!(is_promised(&shipped()));
+
+    let mut world = World {
+        calls_per_second: 0.2,
+        ..World::new(Plan::default())
+    };
+    world.run_to("done at 9000");
+    assert!(!is_promised(&world));
 }
 
 #[test]

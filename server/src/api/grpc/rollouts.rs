@@ -4,8 +4,8 @@ use tonic::{Request, Response, Status};
 use trimtab_proto::v1::rollouts_server::Rollouts;
 use trimtab_proto::v1::{
     GetRolloutRequest, GetRolloutResponse, InspectMetricsRequest, InspectMetricsResponse,
-    ListRolloutsRequest, ListRolloutsResponse, StartRolloutRequest, StartRolloutResponse,
-    SteerRolloutRequest, SteerRolloutResponse,
+    InspectQueriesRequest, InspectQueriesResponse, ListRolloutsRequest, ListRolloutsResponse,
+    StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest, SteerRolloutResponse,
 };
 
 use crate::api::Parts;
@@ -45,6 +45,18 @@ impl Rollouts for RolloutsService {
             .parts
             .operations
             .steer_rollout(client, request.into_inner());
+        Ok(Response::new(response.await?))
+    }
+
+    async fn inspect_queries(
+        &self,
+        request: Request<InspectQueriesRequest>,
+    ) -> Result<Response<InspectQueriesResponse>, Status> {
+        let client = Principal::of(request.extensions())?;
+        let response = self
+            .parts
+            .operations
+            .inspect_queries(client, request.into_inner());
         Ok(Response::new(response.await?))
     }
 

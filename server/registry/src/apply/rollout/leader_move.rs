@@ -60,6 +60,18 @@ impl Registry {
                 rollout.finding = finding;
                 done
             }
+            Move::TryRollBack if is_running && rollout.step > Some(0) => {
+                self.check_roll_back(&rollout)?;
+                // If the trial fails, the canary must get no more calls than it has now.
+                rollout.stepped_back_from = None;
+                let forced = Change {
+                    force: true,
+                    ..change.clone()
+                };
+                let done = self.go_to_step(at, &mut rollout, 0, &forced)?;
+                rollout.finding = finding;
+                done
+            }
             Move::Finalize if rollout.can_step_back => {
                 rollout.can_step_back = false;
                 // If the analysis ends with a finding, an operator must decide about the controls.
@@ -131,7 +143,9 @@ fn reason(rollout: &Rollout, asked: &MoveRollout) -> String {
         (Move::Advance, Some(_)) => {
             format!("the step at {}% passed", percent(rollout.share()))
         }
-        (Move::StepBack, _) => format!("a step back: {}", asked.finding.message),
+        (Move::StepBack | Move::TryRollBack, _) => {
+            format!("a step back: {}", asked.finding.message)
+        }
         (Move::Return, _) => format!("the end of a step back: {}", asked.finding.message),
         _ => asked.finding.message.clone(),
     }

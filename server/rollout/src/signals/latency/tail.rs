@@ -53,33 +53,45 @@ impl Tails {
         rule: &Rule,
         means: impl Fn() -> Option<Sides<f64>>,
     ) -> impl Iterator<Item = Compared> {
-        [("p95", 0.95), ("p99", 0.99)].into_iter().filter_map(move |(name, rank)| {
-            let rule = Rule {
-                name: name.to_owned(),
-                subject: format!("{name} latency"),
-                ..rule.clone()
-            };
-            let compare = |left_out: f64| {
-                let (now, ranks) = (context.clock.seen, Sides::new(rank - left_out, rank));
-                rule.compare(context, &Percentile { tails: self, now, ranks })
-            };
-            let all = compare(0.0)?;
-            if !all.metric.is_beyond {
-                return Some(all);
-            }
-            let plain = Sides::from_fn(|side| {
-                let sum: Load = self.window.iter().map(|(_, loads)| &loads[side]).sum();
-                sum.mean_latency().map(millis)
-            });
-            let (plain, means) = (plain.both()?, means()?);
-            let added = plain.canary - plain.control * means.canary / means.control;
-            let mut rest = compare((added / (all.metric.threshold() - plain.control)).max(0.0))?;
-            if !rest.metric.is_beyond {
-                let remark = "the canary's value is without the slow calls that its mix of methods or one user explains";
-                rest.remark = Some(remark.to_owned());
-            }
-            Some(rest)
-        })
+        [("p95", 0.95), ("p99", 0.99)]
+            .into_iter()
+            .filter_map(move |(name, rank)| {
+                let rule = Rule {
+                    name: name.to_owned(),
+                    subject: format!("{name} latency"),
+                    ..rule.clone()
+                };
+                let compare = |left_out: f64| {
+                    let (now, ranks) = (context.clock.seen, Sides::new(rank - left_out, rank));
+                    rule.compare(
+                        context,
+                        &Percentile {
+                            tails: self,
+                            now,
+                            ranks,
+                        },
+                    )
+                };
+                let all = compare(0.0)?;
+                if !all.metric.is_beyond {
+                    return Some(all);
+                }
+                let plain = Sides::from_fn(|side| {
+                    let sum: Load = self.window.iter().map(|(_, loads)| &loads[side]).sum();
+                    sum.mean_latency().map(millis)
+                });
+                let (plain, means) = (plain.both()?, means()?);
+                let added = plain.canary - plain.control * means.canary / means.control;
+                let mut rest =
+                    compare((added / (all.metric.threshold() - plain.control)).max(0.0))?;
+                if !rest.metric.is_beyond {
+                    rest.remark = Some("the mix of methods or one user explains that".to_owned());
+                }
+                // An operator compares the verdict with a dashboard, so it shows the true
+                // percentile.
+                rest.metric = all.metric;
+                Some(rest)
+            })
     }
 }
 

@@ -38,8 +38,8 @@ impl Responses {
         }
         let mut assessment = Assessment::new(classification, message);
         assessment.remark(&format!(
-            "callers have compared {:.0} such responses of {}{} in this step",
-            step.canary.all.calls,
+            "callers have compared {:.0} such responses of {}{}",
+            lost.count.all_steps.calls,
             context.name(),
             match lost.status {
                 Status::OK => String::new(),
@@ -155,6 +155,7 @@ fn describe_trait(name: &str) -> String {
             format!("the protobuf field number {number}")
         }
         [kind @ ("header" | "cookie" | "field"), name] => format!("the {kind} `{name}`"),
+        ["compression"] => "its compression".to_owned(),
         ["utf-8"] => "valid UTF-8".to_owned(),
         _ => format!("the trait `{name}`"),
     }

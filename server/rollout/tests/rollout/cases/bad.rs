@@ -96,7 +96,7 @@ pub(crate) static CASES: &[Case] = &[
         bucket: |draw, _| Some(if draw < 0.5 { 0 } else { 9_999 }),
         ..case("fails for its only user", RolledBack(5.0), "500", |call| call.answer_if(call.is_canary, 500))
     },
-    case("is twice as slow, and 5% of the calls are downloads", RolledBack(10.0), "mean latency", |call| {
+    case("is twice as slow, and 5% of the calls are downloads", RolledBack(11.0), "mean latency", |call| {
         call.body_ms = if call.draw < 0.05 { 10_000.0 } else { 0.1 };
         call.slow_if(call.is_canary, 2.0);
     }),
@@ -116,6 +116,18 @@ pub(crate) static CASES: &[Case] = &[
         ..case("fails 5%, and a visitor of the control gets 404", RolledBack(8.0), "500", |call| {
             call.answer_if(call.is_canary && call.other_draw() < 0.05, 500);
             call.answer_if(call.draw < 0.3, 404);
+        })
+    },
+    case("has a dead route, and the control has always redirected 8%", RolledBack(10.0), "500", |call| {
+        let is_dead = call.is_of_rare_method(0.02);
+        call.answer_if(!call.is_canary && call.other_draw() < 0.08, 302);
+        call.answer_if(is_dead && call.is_canary, 500);
+    }),
+    Case {
+        bucket: |draw, other| with_user(9_999, 0.1, draw, other),
+        ..case("fails 5%, and a visitor of the control repeats a failing request", RolledBack(15.0), "500", |call| {
+            call.answer_if(call.is_canary && call.other_draw() < 0.05, 500);
+            call.answer_if(call.draw < 0.1, 500);
         })
     },
     Case {

@@ -30,7 +30,7 @@ pub(crate) static CASES: &[Case] = &[
     },
     Case {
         bucket: |draw, other| with_user(7_000, 0.3, draw, other),
-        ..case("fails the tenant with bucket 7,000", Held(1), THIRD_STEP_BACK, fail_tenant)
+        ..case("fails the tenant with bucket 7,000", Held(50), THIRD_STEP_BACK, fail_tenant)
     },
     Case {
         bucket: |draw, other| with_user(9_500, 0.3, draw, other),

@@ -1,0 +1,96 @@
+//! The bake of a quiet service. A proof of few failures would take hours there. So the bake passes
+//! on the evidence that it can get, and the verdict says how little that is.
+
+use trimtab_load::fisher_test;
+use trimtab_load::rate::Fault;
+
+use crate::assessment::{Assessment, Classification, Context};
+use crate::signals::count::Totals;
+use crate::statistics::tally::Tally;
+
+/// A step is quiet if the canary cannot expect so many calls in its time, and has not had them yet.
+const QUIET_CALLS: f64 = 2_000.0;
+
+/// The canary needs so many calls. A release that fails 30% fails none of them once in 40,000
+/// times.
+const CALLS_MIN: f64 = 30.0;
+
+/// The bake waits while the canary is this far above the control, and an equal release would be so
+/// less often than [`CHANCE`]. That is no proof, but a wait costs only time.
+const MARGIN: f64 = 0.005;
+const CHANCE: f64 = 0.2;
+
+pub(super) fn is_quiet(context: &Context<'_>) -> bool {
+    let step = context.step;
+    let expected = context.clock.mean_calls * f64::from(step.intervals) * step.part();
+    expected.max(context.calls.canary as f64) < QUIET_CALLS
+}
+
+/// Why a quiet bake cannot pass yet.
+pub(super) fn reason_to_wait(
+    context: &Context<'_>,
+    fault: Fault,
+    step: &Totals,
+) -> Option<Assessment> {
+    let canary = step.canary.without_outlier();
+    let control = step.control;
+    let name = context.name();
+    let inconclusive = |message| Some(Assessment::new(Classification::Inconclusive, message));
+
+    let rate = canary.mean().unwrap_or(0.0);
+    let highest = step
+        .threshold()
+        .unwrap_or(0.0)
+        .max(control.mean().unwrap_or(0.0) + MARGIN);
+    let has_hint = rate > highest
+        && (canary.calls < CALLS_MIN
+            || fisher_test::chance(canary.to_rate(), control.to_rate()) < CHANCE);
+    if has_hint || fault == Fault::Failure && rate >= 0.5 {
+        return inconclusive(format!(
+            "{name} {} {:.0} of {:.0} calls, and {} {:.0} of {:.0}. The bake waits for more calls",
+            fault.verb(),
+            canary.total,
+            canary.calls,
+            context.canary.control_names(),
+            control.total,
+            control.calls,
+        ));
+    }
+    if fault != Fault::Failure {
+        return None;
+    }
+
+    // A release that fails each call looks like a cold one at first. So this also stops a plan
+    // that continues without data.
+    let later_calls = context.calls_after_cold_failure;
+    if context.cold_failures > 0 && (later_calls as f64) < CALLS_MIN {
+        return inconclusive(format!(
+            "{name} has had {later_calls} calls since a new instance last failed, and the bake needs {CALLS_MIN}"
+        ));
+    }
+
+    let message = if canary.calls < CALLS_MIN {
+        format!(
+            "{name} had {:.0} calls, and the bake needs at least {CALLS_MIN}",
+            canary.calls
+        )
+    } else if control.calls == 0.0 {
+        format!(
+            "{} had no call to compare {name} with",
+            context.canary.control_names()
+        )
+    } else {
+        return None;
+    };
+    Some(Assessment::new(Classification::TooFewCalls, message))
+}
+
+/// Says how much these calls show.
+pub(super) fn describe_bound(failures: Tally) -> String {
+    let percent = 100.0 * failures.upper_bound().min(1.0);
+    let decimals = usize::from(percent < 5.0);
+    format!(
+        "{:.0} of {:.0} calls failed, so the true rate may be up to {percent:.decimals$}%",
+        failures.total, failures.calls
+    )
+}

@@ -1,0 +1,183 @@
+//! Ordinary services for which the judge was once wrong, each with what must happen to it.
+
+use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use trimtab_registry::rollout::{IfNoData, NotificationKind};
+
+use super::outcome::{Outcome, run};
+use super::service::{Autoscaler, Effect, Fault, Peak, Place, Service};
+
+const SEEDS: u64 = 5;
+
+fn service(calls_per_second: f64) -> Service {
+    Service {
+        calls_per_second,
+        instances: 4,
+        utilization: 0.5,
+        speed_spread: 0.05,
+        errors: 0.0,
+        redirects: 0.0,
+        streams: 0.0,
+        stream_minutes: 5.0,
+        heavy_user: None,
+        cold_failures: None,
+        autoscaler: Autoscaler::Never,
+        peak: None,
+        fault: None,
+        minutes_before: 60,
+        if_no_data: IfNoData::Hold,
+    }
+}
+
+/// A steady fault that begins at this minute of the rollout.
+fn fault(place: Place, effect: Effect, minute: f64) -> Option<Fault> {
+    Some(Fault {
+        place,
+        effect,
+        seconds: 60.0,
+        minutes: minute..f64::INFINITY,
+    })
+}
+
+fn errors(part: f64) -> Effect {
+    Effect::Errors { part, status: 500 }
+}
+
+#[track_caller]
+fn check(service: &Service, is_right: impl Fn(&Outcome) -> bool) {
+    let outcomes: Vec<Outcome> = (0..SEEDS)
+        .into_par_iter()
+        .map(|seed| run(service, seed))
+        .collect();
+    for outcome in outcomes {
+        assert!(
+            is_right(&outcome) && outcome.harmful_move.is_none(),
+            "{service:?} {outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn peak_after_shipping_does_not_go_to_an_old_release_that_was_scaled_down() {
+    let service = Service {
+        autoscaler: Autoscaler::AfterShipping,
+        peak: Some(Peak {
+            factor: 2.3,
+            minutes: 25.0..35.0,
+        }),
+        ..service(100.0)
+    };
+    check(&service, |outcome| outcome.end.shares.last() == Some(&100));
+}
+
+#[test]
+fn old_release_that_breaks_in_the_bake_does_not_get_the_calls_back() {
+    for calls_per_second in [0.5, 2.0, 10.0] {
+        let service = Service {
+            fault: fault(Place::Control, errors(0.3), 6.0),
+            ..service(calls_per_second)
+        };
+        check(&service, Outcome::has_shipped);
+    }
+}
+
+#[test]
+fn release_that_fails_each_call_does_not_ship_with_one_call_a_minute() {
+    let service = Service {
+        if_no_data: IfNoData::Continue,
+        fault: fault(Place::Canary, errors(1.0), 0.0),
+        ..service(1.0 / 60.0)
+    };
+    check(&service, |outcome| !outcome.has_shipped());
+}
+
+#[test]
+fn one_call_in_10_seconds_is_enough_for_both_verdicts() {
+    check(&service(0.1), Outcome::has_shipped_without_a_hold);
+
+    let broken = Service {
+        fault: fault(Place::Canary, errors(1.0), 0.0),
+        ..service(0.1)
+    };
+    check(&broken, |outcome| {
+        outcome.is_rolled_back() && outcome.end.minute < 60.0
+    });
+}
+
+#[test]
+fn harm_to_both_releases_does_not_become_the_baseline() {
+    let shared = Place::Dependency { from_share: 0.2 };
+    let service = Service {
+        fault: fault(shared, Effect::Slowness(10.0), 0.0),
+        ..service(100.0)
+    };
+    check(&service, |outcome| !outcome.has_shipped());
+}
+
+#[test]
+fn release_that_is_very_slow_for_3_seconds_in_each_minute_does_not_ship() {
+    let mut service = Service {
+        fault: fault(Place::Canary, Effect::Slowness(90.0), 0.0),
+        ..service(20.0)
+    };
+    service.fault.as_mut().unwrap().seconds = 3.0;
+    check(&service, |outcome| !outcome.has_shipped());
+}
+
+#[test]
+fn healthy_release_ships_if_half_of_the_calls_are_long_streams() {
+    let service = Service {
+        streams: 0.5,
+        ..service(20.0)
+    };
+    check(&service, Outcome::has_shipped_without_a_hold);
+}
+
+#[test]
+fn healthy_quiet_release_ships_although_each_instance_fails_its_first_calls() {
+    let service = Service {
+        cold_failures: Some(3),
+        ..service(0.5)
+    };
+    check(&service, Outcome::has_shipped_without_a_hold);
+}
+
+#[test]
+fn errors_that_vanish_while_both_releases_run_stay_in_the_baseline() {
+    let service = Service {
+        utilization: 1.05,
+        ..service(50.0)
+    };
+    check(&service, |outcome| {
+        outcome.has_shipped()
+            && !outcome
+                .end
+                .notifications
+                .contains(&NotificationKind::SteppedBack)
+    });
+}
+
+#[test]
+fn rollback_to_a_shrunken_control_is_tried_and_then_completed() {
+    let service = Service {
+        autoscaler: Autoscaler::Always,
+        utilization: 0.2,
+        fault: fault(Place::Canary, errors(0.03), 10.0),
+        ..service(100.0)
+    };
+    check(&service, |outcome| {
+        outcome.end.shares.ends_with(&[50, 1, 0])
+    });
+}
+
+#[test]
+fn rollback_that_overloads_a_shrunken_control_is_undone() {
+    let service = Service {
+        autoscaler: Autoscaler::Always,
+        utilization: 0.8,
+        fault: fault(Place::Canary, errors(0.03), 10.0),
+        ..service(100.0)
+    };
+    check(&service, |outcome| {
+        outcome.end.shares.ends_with(&[50, 1, 50]) && outcome.end.was_held()
+    });
+}
