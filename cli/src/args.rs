@@ -77,7 +77,7 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) color: Color,
 
-    /// How long to try, for example 10s. With --wait, this includes the wait for callers [default:
+    /// How long to try, for example 10s. This includes the wait for callers [default:
     /// 5s, 30s for changes, 130s with Eureka callers]
     #[arg(
         long,
@@ -204,8 +204,8 @@ pub(crate) struct ChangeArgs {
 /// Whether a command waits.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WaitingArgs {
-    /// Return when every caller uses the change, including callers that must reconnect first
-    /// [default: when stderr is a terminal]
+    /// Return when every caller uses the change, including callers that must reconnect first.
+    /// This is the default
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
 
@@ -245,9 +245,8 @@ impl RecordArgs {
 }
 
 impl WaitingArgs {
-    /// Whether to wait. `attended` is whether stderr is a terminal.
-    pub(crate) fn waits(&self, attended: bool) -> bool {
-        self.wait || (attended && !self.no_wait)
+    pub(crate) fn waits(&self) -> bool {
+        self.wait || !self.no_wait
     }
 }
 
@@ -274,9 +273,9 @@ impl ChangeArgs {
         }
     }
 
-    /// Whether to wait for acks. `attended` is whether stderr is a terminal.
-    pub(crate) fn waits(&self, attended: bool) -> bool {
-        !self.record.dry_run && self.waiting.waits(attended)
+    /// Whether to wait for acks.
+    pub(crate) fn waits(&self) -> bool {
+        !self.record.dry_run && self.waiting.waits()
     }
 
     /// Whether another change may have replaced this change before its answer arrived. This is
@@ -394,13 +393,12 @@ mod tests {
     }
 
     #[test]
-    fn waiting_is_for_people_unless_said_otherwise() {
-        assert!(change(&[]).waits(true));
-        assert!(!change(&[]).waits(false));
-        assert!(change(&["--wait"]).waits(false));
-        assert!(!change(&["--no-wait"]).waits(true));
-        assert!(!change(&["--wait", "--no-wait"]).waits(false));
-        assert!(!change(&["--wait", "--dry-run"]).waits(true));
+    fn command_waits_unless_said_otherwise() {
+        assert!(change(&[]).waits());
+        assert!(change(&["--no-wait", "--wait"]).waits());
+        assert!(!change(&["--no-wait"]).waits());
+        assert!(!change(&["--wait", "--no-wait"]).waits());
+        assert!(!change(&["--wait", "--dry-run"]).waits());
     }
 
     #[test]

@@ -103,7 +103,7 @@ pub(crate) async fn make<T: Outcome>(
     Ok(Made {
         outcome,
         sent,
-        waits: args.waits(output.is_attended()),
+        waits: args.waits(),
     })
 }
 

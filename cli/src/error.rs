@@ -30,6 +30,9 @@ pub(crate) enum ExitCode {
     OutcomeUnknown = 16,
     RolledBack = 17,
     Held = 18,
+    Worse = 19,
+    Inconclusive = 20,
+    ControlWorse = 21,
     NotReadyInTime = 124,
     NotExecutable = 126,
     NoSuchProgram = 127,
@@ -52,10 +55,13 @@ Exit codes, and the codes of errors in JSON:
   11 alarm: status --check found alarms, or check found a fault
   12 not_ready: not ready yet; nothing changed
   13 conflict: another request changed the route or the instance first; nothing changed
-  14 replaced: the change was made, then another one replaced it
+  14 replaced: the change was made, then another one replaced it; or a change has ended a bake
   16 outcome_unknown: no answer came; the change may have been made
   17 rolled_back: the rollout was rolled back or taken over; the release is not shipped
   18 held: the rollout is held, paused or not finished yet
+  19 worse: the bake has found the release worse; roll it back
+  20 inconclusive: the bake has too little evidence, or no baseline
+  21 control_worse: the bake has found the old release worse; a rollback may do harm
 run exits with the code of its program, or with 128 + the signal that ended the program, or with
   124  the check of the program did not pass in time
   126  the program cannot be executed
@@ -122,6 +128,9 @@ impl ExitCode {
             Self::OutcomeUnknown => "outcome_unknown",
             Self::RolledBack => "rolled_back",
             Self::Held => "held",
+            Self::Worse => "worse",
+            Self::Inconclusive => "inconclusive",
+            Self::ControlWorse => "control_worse",
             Self::NotReadyInTime => "not_ready_in_time",
             Self::NotExecutable => "not_executable",
             Self::NoSuchProgram => "no_such_program",
@@ -299,6 +308,9 @@ mod tests {
             ExitCode::OutcomeUnknown,
             ExitCode::RolledBack,
             ExitCode::Held,
+            ExitCode::Worse,
+            ExitCode::Inconclusive,
+            ExitCode::ControlWorse,
         ];
         assert_eq!(
             described,

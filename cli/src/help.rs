@@ -8,7 +8,7 @@ const MAIN: &str = "demo run xds check status console rollout rollback teardown"
 const OTHERS: &[(&str, &str)] = &[
     (
         "Move calls by hand:",
-        "canary, switch, shift, rules, policy, instance",
+        "canary, bake, switch, shift, rules, policy, instance",
     ),
     ("Inspect:", "services, history, resolve, watch"),
     ("Add instances:", "register, wait, source, link"),

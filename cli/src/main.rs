@@ -92,6 +92,9 @@ enum Command {
     /// Give one group a share of the calls to try it
     #[command(after_help = canary::EXAMPLES)]
     Canary(canary::CanaryArgs),
+    /// Judge a release at the share that it has, and say by the exit code whether it is worse
+    #[command(after_help = rollout::bake::EXAMPLES)]
+    Bake(rollout::bake::BakeArgs),
     /// Set the weights of a service's groups
     #[command(after_help = shift::EXAMPLES)]
     Shift(shift::ShiftArgs),
@@ -237,6 +240,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
         Command::Run(args) => return run_command::run(args, &cli.global, output).await,
         Command::Wait(args) => wait_command::run(args, &context()?).await,
         Command::Rollout(args) => rollout::run(args, &context()?).await,
+        Command::Bake(args) => rollout::bake::run(args, &context()?).await,
         Command::Canary(args) => canary::run(args, &context()?).await,
         Command::Shift(args) => shift::run(args, &context()?).await,
         Command::Switch(args) => switch::run(args, &context()?).await,

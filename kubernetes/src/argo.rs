@@ -129,13 +129,21 @@ impl Controller {
         let name = &releases.service;
         let log = |error: &_| tracing::debug!(service = %name, "cannot read the service: {error}");
         // This read comes first, because it waits until the replica has all changes.
-        let list = self
+        let mut list = self
             .admin
             .list_rollouts(Some(name))
             .await
             .inspect_err(log)
             .ok()?;
-        let status = self.admin.describe(name).await.inspect_err(log).ok()?;
+        let mut status = self.admin.describe(name).await.inspect_err(log).ok()?;
+
+        // A bake moves no calls, so Argo need not know of it.
+        list.rollouts
+            .retain(|rollout| !rollout.plan().keeps_weights);
+        status
+            .rollout
+            .take_if(|rollout| rollout.plan().keeps_weights);
+
         let is_behind = list
             .rollouts
             .iter()

@@ -49,6 +49,11 @@ pub(crate) fn unless_forced(reason: Reason, message: String) -> Status {
     refusal(reason, message, &["force"])
 }
 
+/// A refusal that only this field of the request overrules, besides `force`.
+pub(crate) fn unless_overruled(field: &str, message: String) -> Status {
+    refusal(Reason::Refused, message, &[field])
+}
+
 fn refusal(reason: Reason, message: String, overrides: &[&str]) -> Status {
     ErrorDetails::new(reason, overrides).into_status(Code::FailedPrecondition, message)
 }

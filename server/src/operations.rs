@@ -30,6 +30,7 @@ mod rollouts;
 pub mod scrape;
 mod sources;
 mod teardown_guard;
+mod way_back_guard;
 
 /// The handle of this part.
 ///

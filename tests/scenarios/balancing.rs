@@ -277,6 +277,7 @@ async fn call_in_flight_refuses_teardown_while_its_caller_moves_to_another_repli
         group: "v1".to_owned(),
         quiet: Some(Duration::ZERO),
         end_streams_after: None,
+        ignore_alarms: false,
         expected_route_revision: None,
     };
     let operator = cluster.operator();

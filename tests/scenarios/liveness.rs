@@ -264,6 +264,7 @@ async fn teardown_reaches_instances_at_every_replica() {
         group: "v0".to_owned(),
         quiet: None,
         end_streams_after: None,
+        ignore_alarms: false,
         expected_route_revision: None,
     };
     let operator = cluster.operator();

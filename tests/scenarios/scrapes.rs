@@ -151,6 +151,7 @@ async fn tear_down(
         group: group.to_owned(),
         quiet: None,
         end_streams_after: None,
+        ignore_alarms: false,
         expected_route_revision: None,
     };
     let options = ChangeOptions {

@@ -165,6 +165,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         group: "v1".to_owned(),
         quiet: Some(Duration::ZERO),
         end_streams_after: None,
+        ignore_alarms: false,
         expected_route_revision: None,
     };
     let operator = cluster.operator().with_deadline(WAIT_TIMEOUT);

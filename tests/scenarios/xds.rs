@@ -303,6 +303,7 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
         group: "v1".to_owned(),
         quiet: Some(Duration::ZERO),
         end_streams_after: None,
+        ignore_alarms: false,
         expected_route_revision: None,
     };
     let options = ChangeOptions::default();
@@ -384,6 +385,7 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
         group: "v2".to_owned(),
         quiet: Some(Duration::ZERO),
         end_streams_after: None,
+        ignore_alarms: false,
         expected_route_revision: None,
     };
     let options = ChangeOptions::default();

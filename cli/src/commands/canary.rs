@@ -11,12 +11,14 @@ use crate::error::CliError;
 
 pub(crate) const EXAMPLES: &str = "\
 The other groups keep their proportions in the rest. With `even`, the shares follow the capacity of
-the ready instances: one instance of v42 beside 99 equal ones of v41 gets 1% of the calls.
+the ready instances: one instance of v42 beside 99 equal ones of v41 gets 1% of the calls. But
+`even` is at most 10%.
 
-A higher share is refused without --force if the group clearly fails more calls than the others.
+A higher share is refused without --force if the group clearly fails more calls than the others, or
+is clearly slower. `trimtab bake` judges the canary more closely.
 
 Examples:
-  trimtab canary catalog v42                  the same share for each instance
+  trimtab canary catalog v42                  the same share for each instance, at most 10%
   trimtab canary catalog v42 --share 5%
   trimtab canary catalog v42 --share 1% --reason 'release 42' --dry-run
   trimtab rollback catalog                    take it back, after any number of steps";

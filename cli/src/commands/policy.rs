@@ -26,7 +26,7 @@ Examples:
   trimtab policy catalog
   trimtab policy catalog --balancing round-robin
   trimtab policy catalog --slow-start 30s --prefer-zone on --subset 50
-  trimtab policy catalog --eject-after 3 --max-ejected 20% --ejection 10s --wait
+  trimtab policy catalog --eject-after 3 --max-ejected 20% --ejection 10s
   trimtab policy catalog --eject-after off --reason 'the errors are ours' --dry-run
   trimtab policy catalog --defaults --subset 50     defaults for all other settings
   trimtab policy catalog --output json | jq .policy";

@@ -1,5 +1,5 @@
-//! `trimtab reroute`: replaces routes that name a group without ready instances, as after a
-//! restore.
+//! `trimtab reroute`: after a restore, replaces routes that are outdated, or that name a group
+//! without ready instances.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,12 @@ use crate::output::route::{self, route_line};
 use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, Table};
 
 pub(crate) const EXAMPLES: &str = "\
-After a restore, a route of the backup can name groups that do not run any more. This command
-changes each route that names a group without a ready instance. The service gets the newest route
-that its instances reported when they registered.
+After a restore, a route is as old as the backup. This command gives each service the newest route
+that its instances have reported, also if the release of the backup still runs.
 
-If they reported no route, all calls go to the group that has ready instances. If several groups
-have some, the service is not changed. The command prints the commands to choose from, and ends with
-exit code 5.
+If they reported no route, and the route names a group without a ready instance, all calls go to the
+group that has ready instances. If several groups have some, the service is not changed. The command
+prints the commands to choose from, and ends with exit code 5.
 
 If they reported no route, a service is also not changed while instances of its group are suspect:
 they may come back. After a restore this ends in about a minute: then repeat the command.
@@ -34,7 +33,7 @@ Examples:
   trimtab reroute catalog cart";
 
 /// The reason in the history if `--reason` is not given.
-const REASON: &str = "its group was gone";
+const REASON: &str = "the route was outdated";
 
 #[derive(Debug, Args)]
 pub(crate) struct RerouteArgs {
@@ -52,7 +51,7 @@ struct Report {
     services: Vec<Rerouted>,
 }
 
-/// A service whose route names a group without ready instances.
+/// A service whose route needs a change.
 #[derive(Debug, Serialize)]
 struct Rerouted {
     service: String,
@@ -114,7 +113,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     if !context.output.is_json() && report.services.is_empty() {
         context
             .output
-            .note("nothing to change: every route names groups that have ready instances");
+            .note("nothing to change: every route names groups that have ready instances, and no instance has reported a newer one");
         return Ok(());
     }
     context.output.result(&report, text)?;
@@ -170,7 +169,7 @@ async fn change_all(
 /// Plans the change of a service. Returns `None` if its route needs no change.
 fn plan(status: &DescribeResponse) -> Option<Rerouted> {
     let lost: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.is_lost).collect();
-    if lost.is_empty() || status.gone_for().is_some() {
+    if lost.is_empty() && status.reported_route.is_none() || status.gone_for().is_some() {
         return None;
     }
     let able = |group: &&GroupStatus| {
@@ -185,7 +184,7 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
         .map(|group| (group.name.clone(), group.ready))
         .collect();
     let mut names = ready.keys();
-    let result = match (&status.fallback_route, names.next(), names.next()) {
+    let result = match (&status.reported_route, names.next(), names.next()) {
         (Some(reported), ..) => Outcome::Rerouted {
             to: reported.clone(),
         },
@@ -310,7 +309,7 @@ mod tests {
         let several = [("v42", GroupState::Dark), ("v43", GroupState::Dark)];
         let mut status = service(1, 0, &several);
         let reported = route(&[("v42", 9_500), ("v43", 500)]);
-        status.fallback_route = Some(reported.clone());
+        status.reported_route = Some(reported.clone());
         let expected = Outcome::Rerouted { to: reported };
         assert_eq!(result(&status), Some(expected));
     }

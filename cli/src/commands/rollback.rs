@@ -8,7 +8,8 @@ use crate::args::service_groups;
 use crate::change;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
-use crate::output::route::route_line;
+use crate::output::route::{open_calls, route_line};
+use crate::replaced;
 
 pub(crate) const EXAMPLES: &str = "\
 Takes all calls from one group, and gives all groups the weights that they had before. If other
@@ -28,7 +29,7 @@ from, and ends with exit code 5. If no instance of the earlier groups is ready o
 changes, and the exit code is 12. --force overrules this.
 
 Examples:
-  trimtab rollback catalog --wait --reason 'errors in v42'
+  trimtab rollback catalog --reason 'errors in v42'
   trimtab rollback catalog v42                this release, even if there is a newer one
   trimtab rollback catalog=v42 cart=v17       several services at one revision, all or none
   trimtab rollback catalog --step             undo only the last change, such as one step
@@ -74,7 +75,32 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
         }
         Ok(outcome)
     };
-    change::routes(context, &args.change, &services, send).await
+    let ended = change::routes(context, &args.change, &services, send).await;
+
+    // Also after a wait that has timed out, because a caller that hangs has most open calls.
+    let is_made = ended
+        .as_ref()
+        .err()
+        .is_none_or(|error| error.exit() == ExitCode::WaitTimeout);
+    if is_made && args.change.waits() {
+        warn_of_open_calls(context, &services).await;
+    }
+    ended
+}
+
+/// The rollback is made, so it is no error if the registry does not answer this in time.
+async fn warn_of_open_calls(context: &Context, services: &[String]) {
+    let admin = context
+        .for_next_change()
+        .admin
+        .with_deadline(replaced::ASK_WITHIN);
+    for service in services {
+        if let Ok(status) = admin.describe(service).await {
+            for note in open_calls(&status) {
+                context.output.warn(&note);
+            }
+        }
+    }
 }
 
 fn targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {

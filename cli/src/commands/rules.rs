@@ -22,7 +22,7 @@ DNS and Eureka callers cannot obey rules.
 
 Examples:
   trimtab rules catalog
-  trimtab rules catalog --header x-tester=alice --to v42 --wait
+  trimtab rules catalog --header x-tester=alice --to v42
   trimtab rules catalog --header 'x-tester=qa-*' --to v42        a prefix
   trimtab rules catalog --cookie beta --to v42 --fallback        any value
   trimtab rules catalog --path-prefix /shop.Catalog/Search --to v42

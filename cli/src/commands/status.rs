@@ -111,7 +111,10 @@ impl Shown {
 
 /// Shows the state of a rollout after `indent`, with the command that shows the rest.
 fn rollout_line(indent: &str, rollout: &Rollout) -> String {
-    let (label, style) = (format!("{indent}rollout:"), rollout::style(rollout));
+    let (label, style) = (
+        format!("{indent}{}:", rollout::noun(rollout)),
+        rollout::style(rollout),
+    );
     let text = format!("{}. See", rollout::summary(rollout));
     let command = format!("trimtab rollout status {}", rollout::service(rollout));
     with_command(&label, style, &text, &command)

@@ -12,14 +12,15 @@ pub(crate) const EXAMPLES: &str = "\
 The instances of the other groups keep running. `trimtab rollback` gives them their calls back at
 once. Several services switch at one revision, all or none.
 
-Refused without --force if the group clearly fails more calls than the groups it replaces.
+Refused without --force if the group clearly fails more calls than the groups it replaces, or is
+clearly slower. For an hour afterwards, an alarm compares the service with the time before.
 
 During a rollout, a switch to its canary is refused: use `trimtab rollout promote --all`. A switch
 to any other group is made, and ends the rollout.
 
 Examples:
   trimtab switch catalog v42
-  trimtab switch catalog v42 --wait --timeout 10s --reason 'release 42'
+  trimtab switch catalog v42 --timeout 10s --reason 'release 42'
   trimtab switch catalog v42 --min-ready 80
   trimtab switch catalog=v42 cart=v17";
 

@@ -32,16 +32,19 @@ const QUIET_DEFAULT: Duration = Duration::from_secs(30);
 
 pub(crate) const EXAMPLES: &str = "\
 The instances of the group drain, deregister and exit. A rollback to the group is then impossible.
-With --wait, the command first waits until the group is no longer in use, and returns when the
-instances are gone. Without --timeout, it waits for the group 30s longer than --quiet.
+The command first waits until the group is no longer in use, and returns when the instances are
+gone. Without --timeout, it waits for the group 30s longer than --quiet.
 
 Trimtab does not stop Kubernetes Pods. They get no new calls, and the group stays RETIRING until you
-delete them. --wait returns when their calls have ended, and names the Deployment to delete.
+delete them. The command returns when their calls have ended, and names the Deployment to delete.
 It cannot stop instances of Eureka's API either.
 
 Refused while the group has weight or calls in flight, while a caller has not confirmed the route,
 or if the group was called within --quiet. --force overrules these checks, except the one for
 weight. If the service has only this group, --force overrules that too, and ends the service.
+
+Also refused while the release that has replaced the group has an alarm about its calls, because
+its rollback would need the group. --ignore-alarms overrules only this check.
 
 For long streams, use --end-streams-after 10m instead of --force. The group then gets no new calls.
 Its instances are told to stop when their last call has ended, after 10 minutes at the latest. Their
@@ -52,7 +55,7 @@ Examples:
   trimtab teardown catalog v41
   trimtab teardown catalog v41 --quiet 5m
   trimtab teardown catalog v41 --end-streams-after 10m
-  trimtab teardown catalog v41 --wait --timeout 2m --reason 'v42 works well'";
+  trimtab teardown catalog v41 --timeout 2m --reason 'v42 works well'";
 
 #[derive(Debug, Args)]
 pub(crate) struct TeardownArgs {
@@ -69,6 +72,10 @@ pub(crate) struct TeardownArgs {
     /// Accept calls in flight. The instances stop when these calls have ended, or after this time
     #[arg(long, value_parser = positive_duration, value_name = "DURATION")]
     end_streams_after: Option<Duration>,
+
+    /// Tear it down although the release that has replaced it has an alarm about its calls
+    #[arg(long)]
+    ignore_alarms: bool,
 
     #[command(flatten)]
     change: ChangeArgs,
@@ -89,6 +96,7 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
         group: args.group.clone(),
         quiet: args.quiet,
         end_streams_after: args.end_streams_after,
+        ignore_alarms: args.ignore_alarms,
         expected_route_revision: args.change.expected_revision(&args.service)?,
     };
     let (started, mut waited) = (Instant::now(), Duration::ZERO);
@@ -116,7 +124,7 @@ async fn send_when_unused(
     request: &Teardown,
     options: &ChangeOptions,
 ) -> Result<TeardownResponse, Error> {
-    let waits = args.change.waits(context.output.is_attended());
+    let waits = args.change.waits();
     let mut extra = args.quiet.unwrap_or(QUIET_DEFAULT);
     let mut is_told = false;
     loop {

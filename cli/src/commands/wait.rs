@@ -22,7 +22,7 @@ are not ready within --timeout. The service and the group need not exist yet.
 
 Examples:
   trimtab wait catalog v42 --ready 10
-  trimtab wait catalog v42 --ready 80 --timeout 5m && trimtab switch catalog v42 --wait";
+  trimtab wait catalog v42 --ready 80 --timeout 5m && trimtab switch catalog v42";
 
 #[derive(Debug, Args)]
 pub(crate) struct WaitArgs {

@@ -9,20 +9,37 @@ use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 use crate::output::format::format_seconds;
 use crate::output::table::{BAD, GOOD, NOTICE, PLAIN};
 
-/// Whether the rollout is done, rolled back or taken over.
+/// Whether it is in one of the states that are ends.
 pub(crate) fn has_ended(rollout: &Rollout) -> bool {
     matches!(
         rollout.state(),
-        RolloutState::Done | RolloutState::RolledBack | RolloutState::TakenOver
+        RolloutState::Done
+            | RolloutState::RolledBack
+            | RolloutState::TakenOver
+            | RolloutState::Passed
+            | RolloutState::Failed
+            | RolloutState::Inconclusive
     )
+}
+
+pub(crate) fn is_bake(rollout: &Rollout) -> bool {
+    rollout.plan().keeps_weights
+}
+
+/// "rollout" or "bake".
+pub(crate) fn noun(rollout: &Rollout) -> &'static str {
+    if is_bake(rollout) { "bake" } else { "rollout" }
 }
 
 /// The colour of the state.
 pub(crate) fn style(rollout: &Rollout) -> Style {
     match rollout.state() {
-        RolloutState::Done => GOOD,
-        RolloutState::Held | RolloutState::RolledBack => BAD,
-        RolloutState::Paused | RolloutState::TakenOver | RolloutState::Unspecified => NOTICE,
+        RolloutState::Done | RolloutState::Passed => GOOD,
+        RolloutState::Held | RolloutState::RolledBack | RolloutState::Failed => BAD,
+        RolloutState::Paused
+        | RolloutState::TakenOver
+        | RolloutState::Inconclusive
+        | RolloutState::Unspecified => NOTICE,
         _ if rollout.stepped_back_from_basis_points.is_some() => NOTICE,
         RolloutState::Starting | RolloutState::Progressing => PLAIN,
     }
@@ -47,6 +64,10 @@ pub(crate) fn state(rollout: &Rollout) -> String {
     let took = format_seconds(took.unwrap_or_default());
     match rollout.state() {
         RolloutState::Starting => "waits for its first step".to_owned(),
+        RolloutState::Progressing if is_bake(rollout) => match time_left(rollout) {
+            Duration::ZERO => format!("bakes {at}"),
+            left => format!("bakes {at} for {} more", format_seconds(left)),
+        },
         RolloutState::Progressing => {
             match share(rollout).zip(rollout.stepped_back_from_basis_points) {
                 Some((share, from)) => format!(
@@ -61,6 +82,9 @@ pub(crate) fn state(rollout: &Rollout) -> String {
         RolloutState::Done => format!("SHIPPED after {took}"),
         RolloutState::RolledBack => format!("ROLLED BACK after {took} {at}"),
         RolloutState::TakenOver => format!("TAKEN OVER after {took} {at}"),
+        RolloutState::Passed => format!("PASSED after {took} {at}"),
+        RolloutState::Failed => format!("FAILED after {took} {at}"),
+        RolloutState::Inconclusive => format!("has NO VERDICT after {took} {at}"),
         RolloutState::Unspecified => format!("{at}, in a state that this release does not know"),
     }
 }
@@ -69,11 +93,16 @@ fn next_step(rollout: &Rollout) -> String {
     let index = rollout.step.map_or(0, |step| step as usize + 1);
     let next = rollout.plan().steps_basis_points.get(index);
     let next = Percent::from_basis_points(next.copied().unwrap_or(WHOLE));
-    let needed = rollout.step_time().unwrap_or_default();
-    match needed.saturating_sub(rollout.step_elapsed().unwrap_or_default()) {
+    match time_left(rollout) {
         Duration::ZERO => format!("next {next}"),
         left => format!("next {next} in {}", format_seconds(left)),
     }
+}
+
+/// The time that the current step still needs.
+fn time_left(rollout: &Rollout) -> Duration {
+    let needed = rollout.step_time().unwrap_or_default();
+    needed.saturating_sub(rollout.step_elapsed().unwrap_or_default())
 }
 
 /// Describes the canaries and the state: "v42 HELD at 50%". With several services, each canary has

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trimtab_admin::percent::Percent;
 use trimtab_client::policy::Policy;
-use trimtab_proto::v1::{Route, RouteChange};
+use trimtab_proto::v1::{DescribeResponse, GroupState, Route, RouteChange};
 
 use crate::output::rules;
 use crate::output::table::NOTHING;
@@ -114,4 +114,21 @@ fn exact_duration(duration: Duration) -> String {
     humantime::format_duration(duration)
         .to_string()
         .replace(' ', "")
+}
+
+/// A sentence for each release that has lost its weight, but still has calls in flight.
+pub(crate) fn open_calls(status: &DescribeResponse) -> impl Iterator<Item = String> {
+    let without_weight = status.groups.iter().filter(|group| {
+        group.in_flight > 0 && matches!(group.state(), GroupState::Standby | GroupState::RolledBack)
+    });
+    without_weight.map(|group| {
+        let calls = match group.in_flight {
+            1 => "1 call to it is".to_owned(),
+            calls => format!("{calls} calls to it are"),
+        };
+        format!(
+            "{} {} has no weight, but {calls} still open. A change of the weights ends no stream",
+            status.service, group.name
+        )
+    })
 }

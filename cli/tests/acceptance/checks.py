@@ -131,7 +131,7 @@ def faulty_canary(client, stage):
     stage.serve(NEW, instances=9)
     stage.serve(NEW, instances=1, name="faulty")
     # An instance that callers eject at once fails too few calls to be proven faulty.
-    stage.must(f"policy {stage.service} --eject-after off")
+    stage.must(f"policy {stage.service} --eject-after off --no-wait")
     stage.call(client)
     stage.start(SHORT)
     stage.reaches(["progressing"], 5 * MINUTE, share=50)
@@ -195,7 +195,7 @@ def kills(stage):
     times = [round(end - begin) for (_, begin), (_, end) in zip(steps, steps[1:])]
     require(all(time >= least for time, least in zip(times, [45, 45, 90])), f"the steps took {times} s")
 
-    stage.must(f"rollback {stage.service} {NEW}")
+    stage.must(f"rollback {stage.service} {NEW} --no-wait")
     kill_in("rolled_back")
     delay, case = max(delays)
     numbers = f"{len(delays)} kills, continued within {delay:.1f} s ({case}); the steps took {times} s"
@@ -294,7 +294,7 @@ def slow_machine(client, stage):
     stage.serve(NEW, instances=2)
     stage.serve(NEW, "--slow 3", instances=1, name="slow")
     # Otherwise callers avoid the slow instance, and the mean stays within its threshold.
-    stage.must(f"policy {stage.service} --balancing round-robin")
+    stage.must(f"policy {stage.service} --balancing round-robin --no-wait")
     stage.call(client)
     stage.start("--steps 50% --step-time 2s --bake 2m")
     is_held(stage, 10 * MINUTE, f"trimtab instance drain {stage.service} slow-1", share=50)
@@ -317,7 +317,7 @@ def ejection_in_outage(stage):
     stage.serve(OLD, instances=2)
     stage.serve(NEW, instances=2)
     # So an ejection is certain, and lasts for the whole outage.
-    stage.must(f"policy {stage.service} --eject-after 2 --ejection 2m")
+    stage.must(f"policy {stage.service} --eject-after 2 --ejection 2m --no-wait")
     stage.call("envoy")
 
     def outage(length):

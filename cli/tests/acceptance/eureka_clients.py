@@ -54,7 +54,7 @@ def other_clients(start):
     stage = start()
     for group in PORTS:
         register(stage, group)
-    stage.must(f"switch catalog {OLD}")
+    stage.must(f"switch catalog {OLD} --no-wait")
     eureka, node = stage.registry.eureka[0], {"NODE_PATH": str(INSTALLED / "node_modules")}
     callers = {
         "js": printed_ports(stage, "js", ["node", SOURCES / "caller.js", eureka, "full"], **node),
@@ -70,7 +70,7 @@ def other_clients(start):
     all_use(OLD)
     for service in ("js", "python", "go"):
         stage.must(f"wait {service} main")
-    stage.must(f"switch catalog {NEW}")
+    stage.must(f"switch catalog {NEW} --no-wait")
     all_use(NEW)
     began = time.monotonic()
     stage.must(f"rollback catalog {NEW} --wait")
@@ -91,7 +91,7 @@ def webclient(start):
     shop(stage, "old", OLD, more=silent)
     shop(stage, "new", NEW, more=silent)
     stage.must(f"wait catalog {NEW} --timeout 5m")
-    stage.must(f"switch catalog {NEW}")
+    stage.must(f"switch catalog {NEW} --no-wait")
     caller = shop(stage, "caller", client="spring-webclient", more={"eureka.client.webclient.enabled": "true"})
     caller.started().reaches("catalog", "new")
     began = time.monotonic()
@@ -99,7 +99,7 @@ def webclient(start):
     seconds = time.monotonic() - began
     names = [each["name"] for each in stage.registry.json("status catalog")["third_party_callers"]]
     require(names == ["127.0.0.1, ReactorNetty"], f"the callers are {names}")
-    stage.must(f"teardown catalog {NEW}")
+    stage.must(f"teardown catalog {NEW} --no-wait")
 
     caller.keep_calling("catalog", 10)
     stage.registry.kill(1, 2, 3)

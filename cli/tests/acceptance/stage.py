@@ -201,7 +201,7 @@ class Stage:
 
     def start(self, flags=""):
         self.started = time.time()
-        self.must(f"rollout start {self.service} {NEW} {flags}")
+        self.must(f"rollout start {self.service} {NEW} --no-wait {flags}")
 
     def rollout(self):
         """The newest rollout, or None while no replica has a leader."""

@@ -13,16 +13,24 @@ use crate::process::{start_registry, trimtab};
 #[cfg(feature = "full")]
 mod after_shipping;
 mod answers;
+mod bake;
 mod caller;
 mod checks;
+mod defaults;
+#[cfg(feature = "full")]
+mod guide_script;
 #[cfg(feature = "full")]
 mod outages;
 mod steering;
 #[cfg(feature = "full")]
 mod webhook;
 
+const CHANGED: i32 = 14;
 const ROLLED_BACK: i32 = 17;
 const HELD: i32 = 18;
+const WORSE: i32 = 19;
+const INCONCLUSIVE: i32 = 20;
+const CONTROL_WORSE: i32 = 21;
 
 /// A plan whose steps pass by time, so that it needs no caller.
 const BY_TIME: &str = "--steps 10%,50% --step-time 1s --bake 1s --if-no-data continue";

@@ -101,6 +101,59 @@ fn a_snapshot_of_a_running_registry_becomes_another_registry() {
 }
 
 #[test]
+fn switch_after_the_backup_has_an_alarm_while_the_old_release_still_runs() {
+    let mut registry = start_registry();
+    let _old = registry.register("catalog", "v2", "old", "127.0.0.1:9002");
+    let file = registry.beside("yesterday.snap");
+    registry.json(&["snapshot", "save", &file]);
+
+    let _new = registry.register("catalog", "v9", "new", "127.0.0.1:9009");
+    registry.json(&["switch", "catalog", "v9"]);
+    // The instances have the route by the time at which a later instance is registered.
+    let _later = registry.register("catalog", "v9", "later", "127.0.0.1:9010");
+    assert_eq!(registry.stop(1), Some(0));
+
+    let data = registry.beside("restored");
+    let restored = run(&[
+        "snapshot",
+        "restore",
+        &file,
+        "--data-dir",
+        &data,
+        "--settle",
+        "6s",
+    ]);
+    assert_eq!(restored.code, Some(0), "{}", restored.stderr);
+    let _replica = start(&[
+        "serve",
+        "--listen",
+        &registry.endpoints(),
+        "--data-dir",
+        &data,
+    ]);
+
+    let outdated = |status: &Value| {
+        let mut alarms = status["alarms"].as_array().into_iter().flatten();
+        alarms
+            .find(|alarm| alarm["kind"] == "route_outdated")
+            .cloned()
+    };
+    registry.until(&["resolve", "catalog"], |view| {
+        view["instances"].as_array().map(Vec::len) == Some(3)
+    });
+    let status = registry.until(&["status", "catalog"], |status| {
+        status["registers_within_ms"].is_null() && outdated(status).is_some()
+    });
+    assert_eq!(outdated(&status).unwrap()["severity"], "critical");
+    assert_eq!(status["route"]["weights"], json!({"v2": 10_000}));
+
+    registry.print(&["reroute"]);
+    let status = registry.json(&["status", "catalog"]);
+    assert_eq!(status["route"]["weights"], json!({"v9": 10_000}));
+    assert_eq!(outdated(&status), None);
+}
+
+#[test]
 fn services_released_since_the_backup_are_listed_and_rerouted() {
     let mut registry = start_registry();
     let register = |service: &str, group: &str, port: u16| {

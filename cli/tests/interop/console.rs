@@ -124,6 +124,7 @@ impl Console {
             group: group.to_owned(),
             quiet: Some(Duration::ZERO),
             end_streams_after: None,
+            ignore_alarms: false,
             expected_route_revision: None,
         };
         let options = ChangeOptions::default();

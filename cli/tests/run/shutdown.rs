@@ -169,6 +169,7 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
         group: "v2".into(),
         quiet: Some(std::time::Duration::ZERO),
         end_streams_after: None,
+        ignore_alarms: false,
         expected_route_revision: None,
     };
     let operator = fixture.cluster.operator();

@@ -65,7 +65,7 @@ test('a failing release is rolled back from the overview, by keyboard alone', as
 
 test('a rollout is paused, resumed, promoted and aborted', async (t) => {
   await twoReleases('search');
-  await registry.cli('rollout', 'start', 'search', 'v2', '--steps', '5%,25%,50%', '--step-time', '1h');
+  await registry.cli('rollout', 'start', 'search', 'v2', '--steps', '5%,25%,50%', '--step-time', '1h', '--no-wait');
   const page = await open(t, '/services/search');
   const card = page.getByRole('region', { name: 'Rollout' });
   for (const [name, shown, state, share] of [

@@ -64,7 +64,7 @@ test('a heading sorts its table, and the URL keeps the order', async (t) => {
 
 test('a command in a message becomes a button, unless it is quoted or for another service', async (t) => {
   await registry.servers('mail', 'v2', 2);
-  await registry.cli('rollout', 'start', 'mail', 'v2', '--step-time', '1h');
+  await registry.cli('rollout', 'start', 'mail', 'v2', '--step-time', '1h', '--no-wait');
   const refusal = await registry.cli('switch', 'mail', 'v2').catch(({ stdout, stderr }) => JSON.parse(stdout || stderr));
   const page = await openPage(t, browser, origin);
   await live(page);

@@ -21,7 +21,7 @@ before(async () => {
   await Promise.all([registry.servers('pay', 'v1', 2), registry.servers(LONG_NAME, 'v1', 1)]);
   await Promise.all([registry.servers('pay', 'v2', 2, '--fail', '50%'), registry.servers(LONG_NAME, longGroup, 1)]);
   await registry.cli('canary', 'pay', 'v2', '--share', '50%', '--reason', HTML, '--actor', HTML);
-  await registry.cli('rollout', 'start', LONG_NAME, longGroup, '--step-time', '1h', '--reason', HTML);
+  await registry.cli('rollout', 'start', LONG_NAME, longGroup, '--step-time', '1h', '--reason', HTML, '--no-wait');
   registry.background('register', 'pay', 'v3', '127.0.0.1:9', '--metadata', `note=${HTML}`);
   await registry.cli('wait', 'pay', 'v3');
   caller = await registry.caller('pay', '--name', HTML);

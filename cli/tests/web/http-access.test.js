@@ -36,7 +36,7 @@ async function start(...flags) {
   await registry.servers('pay', 'v1', 2);
   await registry.servers('pay', 'v2', 2);
   // With an ended rollout, each read has something to return, and changes of weights are possible.
-  await registry.cli('rollout', 'start', 'pay', 'v2');
+  await registry.cli('rollout', 'start', 'pay', 'v2', '--no-wait');
   await registry.cli('rollout', 'abort', 'pay');
   return registry;
 }

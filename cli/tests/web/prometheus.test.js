@@ -65,7 +65,7 @@ describe('a Prometheus with the example configuration', () => {
 
     await registry.servers('pay', 'v1', 2, '--fail', '50%');
     await registry.servers('pay', 'v2', 2, '--fail', '50%');
-    await registry.cli('rollout', 'start', 'pay', 'v2', '--steps', '50%', '--bake', '1h', '--report-only');
+    await registry.cli('rollout', 'start', 'pay', 'v2', '--steps', '50%', '--bake', '1h', '--report-only', '--no-wait');
     await registry.caller('pay', '--rate', '50');
     registry.background('register', 'cart', 'v7', '127.0.0.1:2', '--zone', 'a', '--metadata', 'metrics.port=3');
     await registry.cli('wait', 'cart', 'v7');

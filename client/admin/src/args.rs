@@ -12,7 +12,8 @@ use crate::rollout::Plan;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Plan")]
 pub struct PlanArgs {
-    /// The shares of the canary, rising and below 100% [default: 1%,5%,25%,50%,90%]
+    /// The shares of the canary, rising. A last 100% may be left out [default:
+    /// 1%,5%,25%,50%,90%]
     #[arg(long, value_name = "SHARE,...", value_delimiter = ',')]
     steps: Vec<Percent>,
 
@@ -28,6 +29,28 @@ pub struct PlanArgs {
     #[arg(long, value_name = "SHARE,...", value_delimiter = ',')]
     pause_at: Vec<Percent>,
 
+    /// What happens if a step does not pass in time. A rollout never goes back to a control that
+    /// is worse than its canary [default: hold]
+    #[arg(long, value_enum, value_name = "ACTION")]
+    if_held: Option<IfHeld>,
+
+    /// Never roll back or step back automatically: hold the rollout, and show the verdict
+    #[arg(long)]
+    report_only: bool,
+
+    /// Tear down the old groups this long after the release is shipped, once they are idle and the
+    /// service has no alarm [default: they stay]
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration, overrides_with = "teardown_after")]
+    teardown_after: Option<Duration>,
+
+    #[command(flatten)]
+    signals: SignalArgs,
+}
+
+/// The flags that say how a release is judged. `trimtab bake` has them too.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Signals")]
+pub struct SignalArgs {
     /// Change the threshold of a signal: its ratio to the control, such as latency=1.5x, or its
     /// margin, such as latency=+20ms or failures=+1%. `--dry-run` lists the signals
     #[arg(
@@ -37,18 +60,10 @@ pub struct PlanArgs {
     )]
     thresholds: Vec<String>,
 
-    /// What happens if a step does not pass in time. A rollout never goes back to a control that
-    /// is worse than its canary
-    #[arg(long, value_enum, value_name = "ACTION", default_value_t = IfHeld::Hold)]
-    if_held: IfHeld,
-
-    /// What happens if callers report too few calls. With `continue`, steps pass by time
-    #[arg(long, value_enum, value_name = "ACTION", default_value_t = IfNoData::Hold)]
-    if_no_data: IfNoData,
-
-    /// Never roll back or step back automatically: hold the rollout, and show the verdict
-    #[arg(long)]
-    report_only: bool,
+    /// What happens if callers report too few calls. With `continue`, steps pass by time [default:
+    /// hold]
+    #[arg(long, value_enum, value_name = "ACTION")]
+    if_no_data: Option<IfNoData>,
 
     /// Signals that do not count, such as latency, or single methods or traits of them, such as
     /// 'successes:GET /items' or 'responses:field price'
@@ -69,11 +84,6 @@ pub struct PlanArgs {
     /// teardown
     #[arg(long)]
     allow_bypass: bool,
-
-    /// Tear down the old groups this long after the release is shipped, once they are idle and the
-    /// service has no alarm [default: they stay]
-    #[arg(long, value_name = "DURATION", value_parser = positive_duration, overrides_with = "teardown_after")]
-    teardown_after: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -97,23 +107,33 @@ impl PlanArgs {
             step_time: self.step_time,
             bake: self.bake,
             pause_at_basis_points: self.pause_at.iter().map(basis_points).collect(),
-            pause_for_checks: false,
-            thresholds: self.thresholds.clone(),
             if_held: match self.if_held {
-                IfHeld::Hold => wire::IfHeld::Hold,
-                IfHeld::Rollback => wire::IfHeld::Rollback,
-            },
-            if_no_data: match self.if_no_data {
-                IfNoData::Hold => wire::IfNoData::Hold,
-                IfNoData::Continue => wire::IfNoData::Continue,
+                None => wire::IfHeld::Unspecified,
+                Some(IfHeld::Hold) => wire::IfHeld::Hold,
+                Some(IfHeld::Rollback) => wire::IfHeld::Rollback,
             },
             report_only: self.report_only,
+            teardown_after: self.teardown_after,
+            ..self.signals.plan()
+        }
+    }
+}
+
+impl SignalArgs {
+    /// A plan with these signals, and otherwise with the defaults.
+    pub fn plan(&self) -> Plan {
+        Plan {
+            thresholds: self.thresholds.clone(),
+            if_no_data: match self.if_no_data {
+                None => wire::IfNoData::Unspecified,
+                Some(IfNoData::Hold) => wire::IfNoData::Hold,
+                Some(IfNoData::Continue) => wire::IfNoData::Continue,
+            },
             counters: self.counters.clone(),
             queries: self.queries.clone(),
             allow_bypass: self.allow_bypass,
             ignore: self.ignore.clone(),
-            check_timeout: None,
-            teardown_after: self.teardown_after,
+            ..Plan::default()
         }
     }
 }

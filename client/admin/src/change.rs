@@ -138,6 +138,8 @@ pub struct Teardown {
     /// Ask the instances to shut down when no call is in flight, but at the latest after this time.
     /// `None`: refuse the teardown while calls are in flight.
     pub end_streams_after: Option<Duration>,
+    /// Allow it although the release that has replaced the group has an alarm about its calls.
+    pub ignore_alarms: bool,
     /// Refuse the teardown unless the route still has this revision.
     pub expected_route_revision: Option<u64>,
 }

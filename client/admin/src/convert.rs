@@ -78,6 +78,7 @@ pub(crate) fn teardown_to_wire(teardown: &Teardown) -> Result<wire::TeardownRequ
         quiet: duration_to_wire("quiet", teardown.quiet)?,
         options: None,
         end_streams_after: duration_to_wire("end_streams_after", teardown.end_streams_after)?,
+        ignore_alarms: teardown.ignore_alarms,
     })
 }
 

@@ -27,7 +27,7 @@ pub struct Start {
 /// The steps of a rollout and its options. What is empty or `None` has the default of the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Plan {
-    /// The share of the canaries in each step: 1 to 20 rising numbers below 10,000. The last step
+    /// The share of the canaries in each step: 1 to 20 rising numbers up to 10,000. The last step
     /// of at most 5,000 is the bake, and must exist. Default: 100, 500, 2,500, 5,000, 9,000.
     pub steps_basis_points: Vec<u32>,
     /// The minimum time of each step before the bake, 1 s to 24 h. Each later step takes twice as
@@ -61,6 +61,8 @@ pub struct Plan {
     pub check_timeout: Option<Duration>,
     /// Tear down the controls this long after the rollout is done, 1 s to 30 days.
     pub teardown_after: Option<Duration>,
+    /// Only judge the share that the canary has, for the time of `bake`. See [`Plan::into_bake`].
+    pub keeps_weights: bool,
 }
 
 /// A pause, resume, promotion or abort of the newest rollout of a service.
@@ -84,7 +86,7 @@ pub struct Steering {
 /// Selects a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RolloutKey {
-    /// The newest rollout of this service.
+    /// The newest rollout or bake of this service.
     Service(String),
     /// The rollout with this id.
     Id(u64),
@@ -202,6 +204,48 @@ impl AdminClient {
 // === impl Plan ===
 
 impl Plan {
+    /// The plan of a bake with the signals and the `bake` time of this plan. A bake never changes a
+    /// weight, so the other options do not apply to it.
+    pub fn into_bake(self) -> Plan {
+        Plan {
+            keeps_weights: true,
+            bake: self.bake,
+            thresholds: self.thresholds,
+            if_no_data: self.if_no_data,
+            counters: self.counters,
+            queries: self.queries,
+            allow_bypass: self.allow_bypass,
+            ignore: self.ignore,
+            ..Plan::default()
+        }
+    }
+
+    /// Takes each option from `other` that this plan does not set. Lists are not merged.
+    pub fn or(self, other: Plan) -> Plan {
+        fn or<T: Default + PartialEq>(own: T, other: T) -> T {
+            if own == T::default() { other } else { own }
+        }
+
+        Plan {
+            steps_basis_points: or(self.steps_basis_points, other.steps_basis_points),
+            step_time: or(self.step_time, other.step_time),
+            bake: or(self.bake, other.bake),
+            pause_at_basis_points: or(self.pause_at_basis_points, other.pause_at_basis_points),
+            pause_for_checks: or(self.pause_for_checks, other.pause_for_checks),
+            thresholds: or(self.thresholds, other.thresholds),
+            if_held: or(self.if_held, other.if_held),
+            if_no_data: or(self.if_no_data, other.if_no_data),
+            report_only: or(self.report_only, other.report_only),
+            counters: or(self.counters, other.counters),
+            queries: or(self.queries, other.queries),
+            allow_bypass: or(self.allow_bypass, other.allow_bypass),
+            ignore: or(self.ignore, other.ignore),
+            check_timeout: or(self.check_timeout, other.check_timeout),
+            teardown_after: or(self.teardown_after, other.teardown_after),
+            keeps_weights: or(self.keeps_weights, other.keeps_weights),
+        }
+    }
+
     fn to_wire(&self) -> Result<wire::RolloutPlan, Error> {
         Ok(wire::RolloutPlan {
             steps_basis_points: self.steps_basis_points.clone(),
@@ -219,6 +263,7 @@ impl Plan {
             ignore: self.ignore.clone(),
             check_timeout: duration_to_wire("check_timeout", self.check_timeout)?,
             teardown_after: duration_to_wire("teardown_after", self.teardown_after)?,
+            keeps_weights: self.keeps_weights,
         })
     }
 }

@@ -97,6 +97,7 @@ impl Controller {
                     group: stable,
                     quiet: None,
                     end_streams_after: None,
+                    ignore_alarms: false,
                     expected_route_revision,
                 };
                 self.admin

@@ -2125,6 +2125,7 @@ pub enum AlarmKind {
     WeightsBypassed = 50,
     RollingUpdate = 53,
     RouteUnconfirmed = 19,
+    RouteOutdated = 58,
     SourceSilent = 20,
     NoLeader = 32,
     ReplicaUnreachable = 33,
@@ -2171,6 +2172,7 @@ impl AlarmKind {
             Self::WeightsBypassed => "ALARM_KIND_WEIGHTS_BYPASSED",
             Self::RollingUpdate => "ALARM_KIND_ROLLING_UPDATE",
             Self::RouteUnconfirmed => "ALARM_KIND_ROUTE_UNCONFIRMED",
+            Self::RouteOutdated => "ALARM_KIND_ROUTE_OUTDATED",
             Self::SourceSilent => "ALARM_KIND_SOURCE_SILENT",
             Self::NoLeader => "ALARM_KIND_NO_LEADER",
             Self::ReplicaUnreachable => "ALARM_KIND_REPLICA_UNREACHABLE",
@@ -2214,6 +2216,7 @@ impl AlarmKind {
             "ALARM_KIND_WEIGHTS_BYPASSED" => Some(Self::WeightsBypassed),
             "ALARM_KIND_ROLLING_UPDATE" => Some(Self::RollingUpdate),
             "ALARM_KIND_ROUTE_UNCONFIRMED" => Some(Self::RouteUnconfirmed),
+            "ALARM_KIND_ROUTE_OUTDATED" => Some(Self::RouteOutdated),
             "ALARM_KIND_SOURCE_SILENT" => Some(Self::SourceSilent),
             "ALARM_KIND_NO_LEADER" => Some(Self::NoLeader),
             "ALARM_KIND_REPLICA_UNREACHABLE" => Some(Self::ReplicaUnreachable),
@@ -2366,6 +2369,8 @@ pub struct RolloutPlan {
     pub allow_bypass: bool,
     #[prost(string, repeated, tag = "15")]
     pub queries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "16")]
+    pub keeps_weights: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2451,6 +2456,9 @@ pub enum RolloutState {
     Done = 5,
     RolledBack = 6,
     TakenOver = 7,
+    Passed = 8,
+    Failed = 9,
+    Inconclusive = 10,
 }
 impl RolloutState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2467,6 +2475,9 @@ impl RolloutState {
             Self::Done => "ROLLOUT_STATE_DONE",
             Self::RolledBack => "ROLLOUT_STATE_ROLLED_BACK",
             Self::TakenOver => "ROLLOUT_STATE_TAKEN_OVER",
+            Self::Passed => "ROLLOUT_STATE_PASSED",
+            Self::Failed => "ROLLOUT_STATE_FAILED",
+            Self::Inconclusive => "ROLLOUT_STATE_INCONCLUSIVE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2480,6 +2491,9 @@ impl RolloutState {
             "ROLLOUT_STATE_DONE" => Some(Self::Done),
             "ROLLOUT_STATE_ROLLED_BACK" => Some(Self::RolledBack),
             "ROLLOUT_STATE_TAKEN_OVER" => Some(Self::TakenOver),
+            "ROLLOUT_STATE_PASSED" => Some(Self::Passed),
+            "ROLLOUT_STATE_FAILED" => Some(Self::Failed),
+            "ROLLOUT_STATE_INCONCLUSIVE" => Some(Self::Inconclusive),
             _ => None,
         }
     }
@@ -2912,6 +2926,8 @@ pub struct TeardownRequest {
         serialize_with = "crate::json::milliseconds"
     )]
     pub end_streams_after: ::core::option::Option<::prost_types::Duration>,
+    #[prost(bool, tag = "7")]
+    pub ignore_alarms: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3097,6 +3113,8 @@ pub struct DescribeResponse {
     pub rollout: ::core::option::Option<Rollout>,
     #[prost(message, repeated, tag = "27")]
     pub unsupported: ::prost::alloc::vec::Vec<UnsupportedSetting>,
+    #[prost(message, optional, tag = "28")]
+    pub reported_route: ::core::option::Option<Route>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

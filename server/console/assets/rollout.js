@@ -8,10 +8,17 @@ import { colour } from './groups.js';
 import { badge } from './parts.js';
 
 /** @type {Record<string, Tone>} */
-const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'bad', done: 'good', rolled_back: 'bad' };
+const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'bad', done: 'good', rolled_back: 'bad',
+  passed: 'good', failed: 'bad', inconclusive: 'warn' };
 
 /** @param {Rollout} rollout */
 export const isLive = ({ state }) => ['starting', 'progressing', 'paused', 'held'].includes(state);
+
+/**
+ * A bake only judges a share, so it has no buttons, and leaves the weights to the operator.
+ * @param {Rollout} rollout
+ */
+export const isBake = ({ plan }) => Boolean(plan?.keeps_weights);
 
 /** @param {Rollout} rollout */
 const signalsOf = ({ targets }) => targets.flatMap((target) => target.analysis?.signals ?? []);
@@ -37,12 +44,13 @@ export function rolloutBadge(rollout, isServiceFaulty = false) {
   if (state === 'done' && isServiceFaulty) return badge('warn', 'Shipped, and has alarms');
   if (state === 'held' && rollout.cause === 'service_worse') return badge('warn', 'Held');
   if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary fails');
+  if (state === 'progressing' && isBake(rollout)) return badge('info', 'Baking');
   if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null) return badge('warn', 'Stepped back');
   return badge(TONES[state] ?? 'plain', state === 'done' ? 'Shipped' : label(state));
 }
 
 /** @param {Rollout} rollout */
-const shares = ({ plan }) => [...(plan?.steps_basis_points ?? []), WHOLE];
+const shares = (rollout) => [...(rollout.plan?.steps_basis_points ?? []), ...(isBake(rollout) ? [] : [WHOLE])];
 
 /**
  * Such as "v42 at 25%, next 50% in 18 s".
@@ -54,10 +62,12 @@ export function rolloutState(rollout) {
   if (state === 'done') return `${canaries} has all calls`;
   if (state === 'starting') return `${canaries} waits for its first step`;
   const at = step === null ? 'before its first step' : `at ${share(shares(rollout)[step])}`;
+  if (state !== 'progressing' && isBake(rollout)) return `The bake of ${canaries} ${at} has ended`;
   if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
   const from = rollout.stepped_back_from_basis_points;
   if (from !== null) return `${canaries} ${at}, after a step back from ${share(from)}`;
   const left = (rollout.step_time_ms ?? 0) - (rollout.step_elapsed_ms ?? 0);
+  if (isBake(rollout)) return `${canaries} bakes ${at}${left > 0 ? ` for ${duration(left)} more` : ''}`;
   const next = share(shares(rollout)[(step ?? -1) + 1] ?? WHOLE);
   return `${canaries} ${at}, next ${next}${left > 0 ? ` in ${duration(left)}` : ''}`;
 }
@@ -71,7 +81,7 @@ export function steps(rollout) {
   const current = rollout.state === 'done' ? all.length : (rollout.step ?? -1);
   const elapsed = Math.min(1, (rollout.step_elapsed_ms ?? 0) / (rollout.step_time_ms || 1));
   const [{ service, canary }] = rollout.targets;
-  const hasStopped = !isLive(rollout) && rollout.state !== 'done';
+  const hasStopped = !isLive(rollout) && !['done', 'passed'].includes(rollout.state);
   return h('ol.steps', { 'aria-label': 'Steps', class: hasStopped ? 'colour-none' : colour(service, canary) },
     all.map((basisPoints, index) => {
       const filled = index === current ? elapsed : Number(index < current);

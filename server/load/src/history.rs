@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use trimtab_proto::v1::{GroupCalls, LoadHistory, LoadPeriod};
 use trimtab_registry::name::GroupName;
 
+use crate::last_minutes::LastMinutes;
 use crate::load::{Called, Load};
 use crate::poll::{Cursor, Poll};
 use crate::rate::Rate;
@@ -29,6 +30,8 @@ pub struct History {
     groups: BTreeSet<Arc<Group>>,
     /// Oldest first.
     periods: VecDeque<Period>,
+    /// The last minutes in more detail.
+    pub last_minutes: LastMinutes,
 }
 
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -52,6 +55,7 @@ struct Row {
     /// For rollouts: the attempts that followed the weights. A latency of 0 is not known.
     calls: u32,
     errors: u32,
+    client_faults: u32,
     mean_micros: u32,
     /// For charts: all requests.
     requests: u32,
@@ -76,7 +80,11 @@ impl History {
             .unwrap_or_default();
         let known = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
+        self.last_minutes.expire(now_ms);
         for (service, calls) in services.into_iter().zip(&period.services) {
+            let start_ms = self.polled_ms.unwrap_or(now_ms);
+            self.last_minutes.add(service, start_ms..now_ms, calls);
+
             for called in BTreeSet::from_iter(
                 calls
                     .groups
@@ -139,7 +147,11 @@ impl History {
                 let (calls, faults) = (row.calls.into(), row.errors.into());
                 let mean =
                     (row.mean_micros > 0).then(|| Duration::from_micros(row.mean_micros.into()));
-                *minute = minute.merge(Summary::new(Rate { calls, faults }, mean));
+                *minute = minute.merge(Summary::new(
+                    Rate { calls, faults },
+                    row.client_faults.into(),
+                    mean,
+                ));
             }
         }
         minutes
@@ -194,6 +206,7 @@ impl Row {
             group,
             calls: narrow(load.calls.into()),
             errors: narrow(load.errors.into()),
+            client_faults: narrow(load.client_faults().into()),
             mean_micros: load
                 .mean_latency()
                 .map_or(0, |mean| narrow(mean.as_micros())),

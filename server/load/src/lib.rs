@@ -6,8 +6,10 @@
 
 pub mod causes;
 pub mod dependencies;
+pub mod findings;
 pub mod fisher_test;
 pub mod history;
+pub mod last_minutes;
 pub mod load;
 pub mod methods;
 pub mod outliers;

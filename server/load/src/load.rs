@@ -110,6 +110,11 @@ impl Load {
         (self.calls - self.successes()).saturating_add(self.unreachable)
     }
 
+    /// The number of calls with a client error or a redirect.
+    pub fn client_faults(&self) -> u64 {
+        self.client_errors.saturating_add(self.redirects)
+    }
+
     /// Whether most successful calls have a reported latency.
     pub fn is_timed(&self) -> bool {
         self.latencies.calls() > self.successes() / 2

@@ -1,4 +1,4 @@
-//! Rates of faults, and the comparisons of the last 10 seconds that alarms and guards use.
+//! Rates of faults, and the comparisons within one window that alarms and guards use.
 //!
 //! For an alarm, a release clearly fails more calls than another one if all of this is true:
 //!
@@ -27,6 +27,9 @@ pub const FAULTS_ALARM: Threshold = Threshold::new(3.0, 0.01);
 
 /// The threshold of an alarm for a latency, in milliseconds.
 pub const LATENCY_ALARM: Threshold = Threshold::new(3.0, 10.0);
+
+/// The part of a release's calls that must be beyond [`LATENCY_ALARM`].
+pub const SLOW_PART: f64 = 0.75;
 
 /// The calls that a release needs for a comparison of latencies, and for one by a stricter rule.
 const TIMED_MIN: u64 = 50;
@@ -163,13 +166,19 @@ impl Sum for Rate {
 /// Whether it may be chance that `count` of `of` calls have a property that each call has with the
 /// probability `expected`. Uses Chernoff's bound.
 pub fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
+    chance_bound(count, of, expected) >= CHANCE
+}
+
+/// Chernoff's bound of the probability that `count` of `of` calls are so far from the part
+/// `expected`, on their side of it.
+pub fn chance_bound(count: u64, of: u64, expected: f64) -> f64 {
     let part = count as f64 / of.max(1) as f64;
     let term = |part: f64, expected: f64| match part {
         0.0 => 0.0,
         part => part * (part / expected).ln(),
     };
     let divergence = term(part, expected) + term(1.0 - part, 1.0 - expected);
-    of as f64 * divergence <= -CHANCE.ln()
+    (-(of as f64) * divergence).exp()
 }
 
 /// Whether a group got less than half of its share of `all` calls, beyond chance. `share` is 0 to
@@ -183,28 +192,20 @@ pub fn clearly_exceeds(count: f64, limit: f64) -> bool {
     count > limit + 3.0 * limit.sqrt() + 3.0
 }
 
-/// The fastest of the releases that are clearly faster than `load`: three quarters of the calls of
-/// `load` take more than 3 times the median latency of the other release. With few calls, they
-/// must take 3 times its p99.
-pub fn much_faster<'a, N>(
-    load: &Load,
-    others: impl Iterator<Item = (N, &'a Load)>,
-) -> Option<(N, Duration)> {
+/// The median latency of `other`, if it is clearly faster than `load`: three quarters of the calls
+/// of `load` take more than 3 times that median. With few calls, they must take 3 times its p99.
+pub fn much_faster(load: &Load, other: &Load) -> Option<Duration> {
     let calls = load.latencies.calls();
-    let slow = load
+    if calls < FEW_TIMED_MIN || other.latencies.calls() < TIMED_MIN {
+        return None;
+    }
+
+    let slow = load.latencies.quantile(1.0 - SLOW_PART)?;
+    let usual = other
         .latencies
-        .quantile(0.25)
-        .filter(|_| calls >= FEW_TIMED_MIN)?;
-    let others = others.filter(|(_, other)| other.latencies.calls() >= TIMED_MIN);
-    let faster = others.filter_map(|(name, other)| {
-        let baseline = other
-            .latencies
-            .quantile(if calls >= TIMED_MIN { 0.5 } else { 0.99 })?;
-        let is_faster =
-            1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * baseline.as_secs_f64());
-        is_faster.then_some((name, other.latencies.quantile(0.5)?))
-    });
-    faster.min_by_key(|(_, median)| *median)
+        .quantile(if calls >= TIMED_MIN { 0.5 } else { 0.99 })?;
+    let is_faster = 1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * usual.as_secs_f64());
+    other.latencies.quantile(0.5).filter(|_| is_faster)
 }
 
 /// The estimated latency of a release without reported latencies, if it is far above another's.
@@ -292,13 +293,13 @@ mod tests {
             }
         };
         let baseline = took(&[(500, 8), (100, 90)]);
-        let is_slow = |load: &Load| much_faster(load, [((), &baseline)].into_iter()).is_some();
+        let is_slow = |load: &Load| much_faster(load, &baseline).is_some();
         assert!(is_slow(&took(&[(10, 8), (50, 90)])));
         assert!(!is_slow(&took(&[(30, 8), (30, 90)])), "half of the calls");
         assert!(!is_slow(&took(&[(600, 16)])), "twice as long");
         assert!(!is_slow(&took(&[(40, 90)])), "too few calls");
         assert!(is_slow(&took(&[(10, 2_000)])), "few calls, but far slower");
         let fast = took(&[(600, 1)]);
-        assert!(much_faster(&took(&[(600, 8)]), [((), &fast)].into_iter()).is_none());
+        assert!(much_faster(&took(&[(600, 8)]), &fast).is_none());
     }
 }

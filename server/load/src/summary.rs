@@ -12,17 +12,24 @@ pub struct Summary {
     pub seconds: f64,
     /// The calls, and the failed ones.
     pub failures: Rate,
+    /// The calls with a client error or a redirect.
+    pub client_faults: u64,
     timed_calls: f64,
     latency_seconds: f64,
 }
 
 impl Summary {
     /// Creates the summary of some calls.
-    pub(crate) fn new(failures: Rate, mean_latency: Option<Duration>) -> Summary {
+    pub(crate) fn new(
+        failures: Rate,
+        client_faults: u64,
+        mean_latency: Option<Duration>,
+    ) -> Summary {
         let timed_calls = mean_latency.map_or(0.0, |_| failures.calls as f64);
         Summary {
             seconds: 0.0,
             failures,
+            client_faults,
             timed_calls,
             latency_seconds: mean_latency.unwrap_or_default().as_secs_f64() * timed_calls,
         }
@@ -38,6 +45,7 @@ impl Summary {
         Summary {
             seconds: self.seconds + other.seconds,
             failures: self.failures.merge(other.failures),
+            client_faults: self.client_faults.saturating_add(other.client_faults),
             timed_calls: self.timed_calls + other.timed_calls,
             latency_seconds: self.latency_seconds + other.latency_seconds,
         }

@@ -51,6 +51,7 @@ pub struct Series {
     /// The totals at two earlier times, the older first.
     marks: [Mark; 2],
     last_call: Option<Duration>,
+    last_fault: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,6 +66,9 @@ impl Series {
     pub fn add(&mut self, now: Duration, load: &Load) {
         let called_at = load.last_call_age.map(|age| now.saturating_sub(age));
         self.last_call = self.last_call.max(called_at);
+        if load.faults() > 0 {
+            self.last_fault = Some(now);
+        }
         if now >= self.marks[1].at + MARK_INTERVAL {
             let before = self.before_window(now);
             let mark = Mark {
@@ -152,6 +156,12 @@ impl Series {
         self.checkpoints
             .back()
             .is_some_and(|(at, ..)| now.saturating_sub(*at) < MARK_INTERVAL)
+    }
+
+    /// Whether a call had no success in the last five minutes.
+    pub fn has_recent_fault(&self, now: Duration) -> bool {
+        self.last_fault
+            .is_some_and(|at| now.saturating_sub(at) < MARK_INTERVAL)
     }
 
     /// The failed calls of the last [`LOAD_WINDOW`].

@@ -132,7 +132,7 @@ impl Analysis {
         Self {
             signals: signals.collect(),
             shared,
-            health: Health::new(health, (before, interval_seconds(plan)), settings),
+            health: Health::new(health, before, plan, settings),
             metrics: Metrics::default(),
             windows: Windows::default(),
             compression: Compression::default(),
@@ -371,7 +371,9 @@ impl Analysis {
         let mut results = Vec::new();
         (self.evidence, self.must_store) = (0.0, false);
         for judged in &mut self.signals {
-            if context.step.phase < Phase::Shipped || judged.signal.continues_after_shipping() {
+            if context.step.phase < Phase::Shipped
+                || judged.signal.needs_no_control(&context.rollout.plan)
+            {
                 let earlier = earlier
                     .iter()
                     .find(|result| result.name == judged.signal.name);
@@ -484,7 +486,7 @@ impl Judged {
             && context.rollout.plan.if_no_data == IfNoData::Continue
         {
             assessment.classification = Classification::NotJudged;
-        } else if context.step.phase > Phase::Bake
+        } else if context.step.phase == Phase::AfterBake
             && matches!(
                 assessment.classification,
                 Classification::WorseMean | Classification::LastingWorseMean

@@ -35,17 +35,18 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
 pub fn watches_service(checkpoint: &RolloutCheckpoint) -> bool {
     // The verdict of a step is empty until its first interval has ended.
     checkpoint.services.iter().any(|service| {
-        !service
-            .analysis
-            .iter()
-            .chain(&service.bake)
-            .any(lacks_service)
+        let mut verdicts = service.analysis.iter().chain(&service.bake);
+        verdicts.all(|verdict| unjudged_service(verdict).is_none())
     })
 }
 
-/// Whether a verdict could not judge the whole service.
-pub(crate) fn lacks_service(verdict: &CanaryAnalysis) -> bool {
-    has_answer(verdict, SERVICE, SignalAnswer::NotJudged)
+/// The reason why a verdict could not judge the whole service.
+pub(crate) fn unjudged_service(verdict: &CanaryAnalysis) -> Option<&str> {
+    verdict
+        .signals
+        .iter()
+        .find(|result| result.name == SERVICE && result.answer() == SignalAnswer::NotJudged)
+        .map(|result| result.message.as_str())
 }
 
 pub(crate) fn has_answer(verdict: &CanaryAnalysis, signal: &str, answer: SignalAnswer) -> bool {

@@ -6,6 +6,7 @@
 
 mod baseline;
 mod control;
+mod successes;
 
 use prost::Message;
 use trimtab_load::rate::{Fault, LATENCY_ALARM, clearly_exceeds};
@@ -15,16 +16,18 @@ use trimtab_load::threshold::Threshold;
 use trimtab_load::window::Window;
 use trimtab_proto::v1::{Metric, MetricUnit};
 use trimtab_registry::rejection;
-use trimtab_registry::rollout::SAFE_SHARE_MAX;
+use trimtab_registry::rollout::{Plan, SAFE_SHARE_MAX};
 
 use self::baseline::{Baseline, CALLS_MIN};
+use self::successes::Successes;
 use crate::assessment::{Assessment, Classification, Context, format_value, metric};
 use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::{DECAY, MINUTE, Phase, SETTLING, describe_time};
+use crate::step::{MINUTE, Phase, SETTLING, TREND, describe_time, interval_seconds};
+use crate::warm_up;
 
 /// The failure rate of the whole service, against its baseline.
 const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
@@ -54,11 +57,8 @@ pub(crate) struct HealthSettings {
 pub(crate) struct State {
     #[prost(message, required, tag = "1")]
     baseline: Baseline,
-    /// The recent successes and client errors of the service. Their `calls` are intervals.
     #[prost(message, required, tag = "2")]
-    successes: Tally,
-    #[prost(message, required, tag = "3")]
-    client_errors: Tally,
+    successes: Successes,
     /// While the control is worse in its calls without a success: their part, and the message.
     #[prost(double, tag = "4")]
     control_faults: f64,
@@ -93,18 +93,25 @@ impl Health {
     /// rollout.
     pub(crate) fn new(
         stored: Option<State>,
-        (before, interval_seconds): (&[Summary], u32),
+        before: &[Summary],
+        plan: &Plan,
         settings: HealthSettings,
     ) -> Self {
         let state = stored.unwrap_or_else(|| State {
-            baseline: Baseline::of(before, interval_seconds, SERVICE_FAILURES),
+            baseline: Baseline::of(before, interval_seconds(plan), SERVICE_FAILURES),
+            // The first calls of a rollout are usual ones. Those of a bake may not be.
+            successes: if plan.keeps_weights {
+                Successes::from_history(before, interval_seconds(plan))
+            } else {
+                Successes::default()
+            },
             ..State::default()
         });
         Self {
             state,
             settings,
             outliers: Sides::default(),
-            window: Window::new(SETTLING),
+            window: Window::new(2 * TREND),
         }
     }
 
@@ -156,7 +163,7 @@ impl Health {
         });
         let mut all = Values::sum([sides.canary, sides.control].into_iter());
         all.failures += Tally::new(1.0, 1.0) * interval.no_instance as f64;
-        all.failures.total += self.replaced_successes(interval);
+        all.failures.total += self.state.successes.add(interval, &self.settings.successes);
         self.window.push(Period {
             all,
             sides,
@@ -172,7 +179,7 @@ impl Health {
             minute
         };
 
-        if self.window.is_full() {
+        if self.window.last(SETTLING).len() == SETTLING as usize {
             self.state.before_step_back = None;
             let minutes = self.last(SETTLING).failures;
             let has_all_calls = context.step.phase == Phase::Shipped;
@@ -189,6 +196,10 @@ impl Health {
     /// canary does to the control would become the baseline. A step back has such harm too.
     fn is_usual_time(&self, context: &Context<'_>) -> bool {
         let step = context.step;
+        if context.rollout.is_bake() {
+            return step.share < SAFE_SHARE_MAX;
+        }
+
         let is_small = step.share < SAFE_SHARE_MAX || !self.has_baseline();
         context.rollout.stepped_back_from.is_none()
             && (step.index == 0 || step.phase == Phase::BeforeBake && is_small)
@@ -197,9 +208,17 @@ impl Health {
     /// The answer of the signal `service`.
     pub(crate) fn assess(&self, context: &Context<'_>) -> Assessment {
         if self.state.baseline.failed.is_none() {
+            let before = if context.rollout.is_bake() {
+                format!(
+                    "{} got weight. The registry keeps the calls of one hour",
+                    context.canary.group
+                )
+            } else {
+                "the bake".to_owned()
+            };
             let message = format!(
                 "there is no baseline, because the control did not have {CALLS_MIN} calls over {} \
-                 before the bake",
+                 before {before}",
                 describe_time(&context.rollout.plan, SETTLING)
             );
             return Assessment::new(Classification::NotJudged, message);
@@ -214,9 +233,12 @@ impl Health {
         let worse = lasts(MINUTE, QUARTER).or_else(|| lasts(SETTLING, MINUTE));
         let recently = || beyond(QUARTER, QUARTER).or_else(|| beyond(MINUTE, MINUTE));
         let (classification, message) = match worse {
-            Some(worse) => (Classification::ServiceWorse, worse),
+            Some((MetricUnit::Milliseconds, slow)) if context.rollout.is_bake() => {
+                (self.slowness_in_bake(context), slow)
+            }
+            Some((_, worse)) => (Classification::ServiceWorse, worse),
             None => recently()
-                .map(|recently| (Classification::ServiceUnsettled, recently))
+                .map(|(_, recently)| (Classification::ServiceUnsettled, recently))
                 .unwrap_or_default(),
         };
         Assessment {
@@ -240,37 +262,31 @@ impl Health {
         self.quarters(side).all(is_beyond).then_some(side)
     }
 
-    /// The client errors that have taken the place of successes. Visitors cause most client errors,
-    /// so they count only while the service has less than half of its usual successes.
-    fn replaced_successes(&mut self, interval: &Interval) -> f64 {
-        let (mut successes, mut client_errors) = (0.0, 0.0);
-        for sample in Side::BOTH.map(|side| &interval.sides[side]) {
-            let faults = |fault, settings: &Settings, counts_overload: bool| {
-                let is_left_out = |method: &str, row: &Row| {
-                    settings.ignores(method) || !counts_overload && row.status.is_overload()
-                };
-                sample.faults(fault, false, is_left_out).all.total
-            };
-            let settings = &self.settings.successes;
-            successes += sample.load.successes() as f64;
-            client_errors +=
-                faults(Fault::NoSuccess, settings, true) - faults(Fault::Failure, settings, false);
-        }
-        let state = &mut self.state;
-        let have_halved = Some(2.0 * successes) < state.successes.mean();
-        let more = client_errors - state.client_errors.mean().unwrap_or(0.0);
-        state.successes = state.successes * DECAY + Tally::new(successes, 1.0);
-        state.client_errors = state.client_errors * DECAY + Tally::new(client_errors, 1.0);
-        if have_halved && !self.settings.successes.is_ignored {
-            more.max(0.0)
-        } else {
-            0.0
+    /// How a bake classifies a latency beyond its threshold. A rollout steps back for it and tries
+    /// again. The verdict of a bake is final, so the release first gets its time to warm up.
+    fn slowness_in_bake(&self, context: &Context<'_>) -> Classification {
+        let latency = |skipped: u32| {
+            let periods = self.window.last(skipped + TREND).skip(skipped as usize);
+            let all = Values::sum(periods.map(|period| period.all));
+            Sides::new(all.latency.mean(), self.state.baseline.latency).both()
+        };
+
+        match latency(0).zip(latency(TREND)) {
+            Some((last, before)) if warm_up::has_ended(&context.clock, last, before) => {
+                Classification::LastingWorseMean
+            }
+            _ => Classification::WorseMean,
         }
     }
 
     /// Describes a value that is beyond its threshold in the last `count` intervals, and in each
     /// part of them. A part has `length` intervals.
-    fn describe_excess(&self, context: &Context<'_>, count: u32, length: u32) -> Option<String> {
+    fn describe_excess(
+        &self,
+        context: &Context<'_>,
+        count: u32,
+        length: u32,
+    ) -> Option<(MetricUnit, String)> {
         let periods = Vec::from_iter(self.window.last(count).map(|period| period.all));
         let parts = periods.chunks(length as usize);
         let parts =
@@ -287,14 +303,15 @@ impl Health {
             })?;
         let [now, of_baseline, threshold] = [metric.canary(), metric.control(), metric.threshold()]
             .map(|value| format_value(metric.unit(), value));
-        Some(format!(
+        let message = format!(
             "with {} at {}%, the {} of all calls to {} was {now}. Its baseline is {of_baseline}, and the \
              threshold {threshold}",
             context.canary.group,
             rejection::percent(context.step.share),
             metric.name,
             context.canary.service,
-        ))
+        );
+        Some((metric.unit(), message))
     }
 
     /// Compares values with the baseline, which takes the place of the control.

@@ -19,7 +19,7 @@ use trimtab_registry::state::Registry;
 
 use crate::analysis::{Analysis, Moment};
 use crate::assessment::Classification;
-use crate::checkpoint::{finding_to_wire, lacks_service, stored_checkpoint};
+use crate::checkpoint::{finding_to_wire, stored_checkpoint, unjudged_service};
 use crate::metrics::ScrapeTarget;
 use crate::moves::{self, Action, Decided, Situation};
 use crate::queries::{Queries, QueryTarget};
@@ -59,8 +59,8 @@ impl Judge {
         let mut state = stored_checkpoint(rollout);
         let mut stored = std::mem::take(&mut state.services).into_iter();
         let services = rollout.canaries.iter().map(|canary| {
-            let (service, until_ms) = (canary.service.as_str(), rollout.started_at_ms);
-            let before = history.minutes(service, &canary.controls, until_ms);
+            let service = canary.service.as_str();
+            let before = history.minutes(service, &canary.controls, canary.baseline_until_ms);
             Analysis::new(&rollout.plan, stored.next().unwrap_or_default(), &before)
         });
         let mut judge = Self {
@@ -251,6 +251,9 @@ impl Judge {
         let (state, is_paused) = (&mut self.state, rollout.state == State::Paused);
         state.waited_intervals += u32::from(waits && is_late && !is_paused);
         match action {
+            Action::EndBake(Move::Pass) => (Move::Pass, self.passed_bake(rollout)),
+            Action::EndBake(verdict) => (verdict, finding),
+            _ if rollout.is_bake() => stay,
             Action::RollBack => (Move::RollBack, finding),
             _ if is_paused => stay,
             Action::StepBack => {
@@ -395,6 +398,10 @@ impl Judge {
             awaits_callers: !self.has_begun() && rollout.is_live(),
             dependency: self.dependency.as_ref().map(|(cause, _)| cause),
             past: state,
+            unjudged_service: self
+                .services
+                .iter()
+                .find_map(|service| unjudged_service(&service.verdict)),
             has_full_controls: rollout.canaries.iter().all(|canary| {
                 let service = registry.service(&canary.service);
                 service.is_some_and(|service| service.check_control(canary).is_ok())
@@ -417,7 +424,7 @@ impl Judge {
         let cannot_judge = self
             .services
             .iter()
-            .all(|service| lacks_service(&service.verdict));
+            .all(|service| unjudged_service(&service.verdict).is_some());
         let has_ended =
             !rollout.is_live() && (is_over || cannot_judge || !registry.keeps_controls(rollout));
         has_ended.then(|| waits_for.filter(|_| is_over).cloned().unwrap_or_default())
@@ -435,7 +442,10 @@ impl Judge {
             let calls = service.verdict.canary_calls + service.verdict.control_calls;
             calls < COLLECTED_CALLS && !service.clock().lacks_calls()
         };
-        self.state.elapsed_intervals < limit && self.services.iter().any(is_collecting)
+        // A script has said how long it wants to wait for its bake.
+        !rollout.is_bake()
+            && self.state.elapsed_intervals < limit
+            && self.services.iter().any(is_collecting)
     }
 
     fn has_begun(&self) -> bool {
@@ -462,6 +472,20 @@ impl Judge {
         self.services
             .iter()
             .all(|service| service.clock().seen >= window)
+    }
+
+    /// The verdict of a bake that has passed.
+    fn passed_bake(&mut self, rollout: &Rollout) -> Finding {
+        for service in &mut self.services {
+            service.bake = Some(service.verdict.clone());
+        }
+
+        let message = if rollout.plan.judges_only_service() {
+            summary::of_service(&self.services)
+        } else {
+            summary::of_shipped(rollout, &self.services)
+        };
+        Finding::new(Cause::None, message)
     }
 
     /// The move after a step that has passed: a planned pause, or the next step.

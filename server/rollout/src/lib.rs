@@ -25,6 +25,7 @@ mod sides;
 mod signals;
 mod statistics;
 mod step;
+mod warm_up;
 
 pub use checkpoint::{cause_to_wire, stored_checkpoint, watches_service};
 pub use controller::{Controller, Decision, TICK};

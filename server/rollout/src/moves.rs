@@ -9,9 +9,11 @@
 //!   first share. The exceptions are row 1, the obstacles in [`restrict`], and a release that has
 //!   shipped.
 
+mod bake;
+
 use trimtab_load::causes::LikelyCause;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_registry::rollout::{Cause, Finding, IfHeld, Rollout, State};
+use trimtab_registry::rollout::{Cause, Finding, IfHeld, Move, Rollout, State};
 
 use crate::assessment::Classification;
 use crate::sides::Side;
@@ -49,6 +51,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) dependency: Option<&'a LikelyCause>,
     /// How long the step has waited, how often the rollout has stepped back, and so on.
     pub(crate) past: &'a RolloutCheckpoint,
+    /// Why the whole service is not compared with its baseline.
+    pub(crate) unjudged_service: Option<&'a str>,
     /// Whether the controls have the capacity to take all calls back.
     pub(crate) has_full_controls: bool,
     /// Asks the registry why an action is not possible now.
@@ -70,6 +74,8 @@ pub(crate) enum Action {
     RollBack,
     /// The rollout goes to its first step, to see whether the controls can take all calls.
     TryRollBack,
+    /// A bake ends with this verdict.
+    EndBake(Move),
 }
 
 /// An action with its reason.
@@ -77,6 +83,10 @@ pub(crate) type Decided = (Action, Finding);
 
 /// Decides on the next move.
 pub(crate) fn decide(situation: &Situation<'_>) -> Decided {
+    if situation.rollout.is_bake() {
+        return bake::decide(situation, table(situation));
+    }
+
     let (mut action, finding) = restrict(situation, table(situation));
     let (rollout, waited) = (situation.rollout, situation.past.waited_intervals);
     if matches!(action, Action::Wait(limit) if waited > limit || rollout.state == State::Held) {
@@ -182,7 +192,8 @@ fn table(situation: &Situation<'_>) -> Decided {
         let is_canary_alone =
             services.any(|service| service.only_side_beyond == Some(Side::Canary));
         let is_control_untested = is_above_repeated_bake && rollout.is_live() && !is_canary_alone;
-        if rollout.step_back_target().is_some() && !is_control_untested {
+        let can_move_back = rollout.step_back_target().is_some() || rollout.is_bake();
+        if can_move_back && !is_control_untested {
             if situation
                 .dependency
                 .is_some_and(|cause| cause.change.is_some())
@@ -255,7 +266,7 @@ fn table(situation: &Situation<'_>) -> Decided {
         );
         return wait(WAIT_MAX, Finding::new(Cause::ServiceWorse, message));
     }
-    let has_passed = situation.is_complete && phase != Some(Phase::Shipped);
+    let has_passed = situation.is_complete && rollout.is_live();
     (
         if has_passed {
             Action::Advance
@@ -270,7 +281,9 @@ fn table(situation: &Situation<'_>) -> Decided {
 fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     let (plan, past) = (&situation.rollout.plan, situation.past);
     let verb = match action {
-        Action::Run | Action::Wait(_) | Action::Hold => return (action, finding),
+        Action::Run | Action::Wait(_) | Action::Hold | Action::EndBake(_) => {
+            return (action, finding);
+        }
         Action::Advance | Action::Return => {
             let obstacle = (situation.obstacle)(action);
             return obstacle.map_or((action, finding), |obstacle| {

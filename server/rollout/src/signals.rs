@@ -18,6 +18,7 @@ use std::fmt;
 use trimtab_load::rate::Fault;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
+use trimtab_registry::rollout::Plan;
 
 use self::counts::Weights;
 use self::means::{Decides, Means, Observe};
@@ -215,8 +216,13 @@ impl Signal {
     }
 
     /// Whether it can judge without a control.
-    pub(crate) fn continues_after_shipping(&self) -> bool {
-        matches!(self.source, Source::Restarts(_) | Source::Baseline)
+    pub(crate) fn needs_no_control(&self, plan: &Plan) -> bool {
+        match self.source {
+            Source::Restarts(_) | Source::Baseline => true,
+            // A bake must pass, and for that it needs calls. A shipped release is only watched.
+            Source::Calls => plan.keeps_weights,
+            _ => false,
+        }
     }
 
     /// Whether it judges the calls that the instances have counted, and not those of callers.

@@ -49,7 +49,7 @@ pub(crate) enum Phase {
     Bake,
     /// Each instance of the canary has several times the load of one of the control.
     AfterBake,
-    /// The canary has all calls, so there is no control to compare it with.
+    /// The canary is not compared with its control: it has all calls, or most of them in a bake.
     Shipped,
 }
 
@@ -58,6 +58,7 @@ impl Step {
     pub fn of(plan: &Plan, index: u32) -> Self {
         let (share, bake) = (plan.share(index), plan.bake_step());
         let (phase, seconds) = match index {
+            _ if plan.judges_only_service() => (Phase::Shipped, plan.bake_seconds),
             _ if index < bake => (Phase::BeforeBake, plan.step_seconds),
             _ if index == bake => (Phase::Bake, plan.bake_seconds),
             _ if share < WHOLE => (Phase::AfterBake, 2 * plan.step_seconds),
@@ -77,24 +78,35 @@ impl Step {
     }
 }
 
-/// The time of one judged interval: 5 s, or the time of a step if that is shorter.
+/// The time of one judged interval: 5 s, or the time of a step if that is shorter. For a plan that
+/// keeps the weights, it is at most a twelfth of the bake.
 pub fn interval(plan: &Plan) -> Duration {
     Duration::from_secs(interval_seconds(plan).into())
 }
 
 /// Tells the operator if the steps of a plan are so short that the windows of the judge shrink.
 pub fn short_interval_warning(plan: &Plan) -> Option<String> {
+    let cause = if plan.keeps_weights {
+        "this bake is shorter than a minute".to_owned()
+    } else {
+        format!("--step-time is below {INTERVAL_SECONDS_MAX} s")
+    };
     (interval_seconds(plan) < INTERVAL_SECONDS_MAX).then(|| {
         format!(
-            "--step-time is below {INTERVAL_SECONDS_MAX} s, so each minute in the rules of this \
-             rollout lasts only {}. A release has less time to warm up",
+            "{cause}, so each minute in the rules of this rollout lasts only {}. A release has less \
+             time to warm up",
             describe_time(plan, MINUTE)
         )
     })
 }
 
 pub(crate) fn interval_seconds(plan: &Plan) -> u32 {
-    plan.step_seconds.clamp(1, INTERVAL_SECONDS_MAX)
+    let seconds = if plan.keeps_weights {
+        plan.bake_seconds / MINUTE
+    } else {
+        plan.step_seconds
+    };
+    seconds.clamp(1, INTERVAL_SECONDS_MAX)
 }
 
 /// The intervals that cover a time.

@@ -12,6 +12,7 @@ use trimtab_registry::printable::is_printable;
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, IfHeld, IfNoData, Plan, State};
+use trimtab_registry::route::WHOLE;
 use trimtab_registry::text::Identity;
 use trimtab_rollout::check_options;
 
@@ -76,8 +77,19 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         Ok(v1::IfNoData::Continue) => IfNoData::Continue,
         Err(_) => return Err(unknown("if_no_data", wire.if_no_data)),
     };
+    if wire.keeps_weights {
+        check_bake(&wire)?;
+    }
+
+    // Each rollout ends with all calls, so a plan may name that step.
+    let mut steps = wire.steps_basis_points;
+    if steps.len() > 1 && steps.last() == Some(&WHOLE) {
+        steps.pop();
+    }
+
     let plan = Plan {
-        steps: Some(wire.steps_basis_points)
+        keeps_weights: wire.keeps_weights,
+        steps: Some(steps)
             .filter(|steps| !steps.is_empty())
             .unwrap_or(default.steps),
         step_seconds: seconds("step_time", wire.step_time)?.unwrap_or(default.step_seconds),
@@ -100,6 +112,27 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     plan.check()?;
     check_options(&plan)?;
     Ok(plan)
+}
+
+/// Refuses the options that a bake would ignore.
+fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
+    let options = [
+        ("steps", !wire.steps_basis_points.is_empty()),
+        ("step_time", wire.step_time.is_some()),
+        ("pause_at", !wire.pause_at_basis_points.is_empty()),
+        ("pause_for_checks", wire.pause_for_checks),
+        ("if_held", wire.if_held() == v1::IfHeld::Rollback),
+        ("report_only", wire.report_only),
+        ("teardown_after", wire.teardown_after.is_some()),
+    ];
+    match options.into_iter().find(|(_, is_set)| *is_set) {
+        Some((field, _)) => Err(Invalid::new(
+            field,
+            "set",
+            "must be unset with keeps_weights",
+        )),
+        None => Ok(()),
+    }
 }
 
 fn printable_end(text: &str) -> String {
@@ -157,6 +190,7 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         ignore: plan.ignore.clone(),
         check_timeout: Some(time(plan.check_timeout_seconds)),
         teardown_after: plan.teardown_after_seconds.map(time),
+        keeps_weights: plan.keeps_weights,
     }
 }
 
@@ -169,5 +203,8 @@ pub(crate) fn rollout_state(state: State) -> v1::RolloutState {
         State::Done => v1::RolloutState::Done,
         State::RolledBack => v1::RolloutState::RolledBack,
         State::TakenOver => v1::RolloutState::TakenOver,
+        State::Passed => v1::RolloutState::Passed,
+        State::Failed => v1::RolloutState::Failed,
+        State::Inconclusive => v1::RolloutState::Inconclusive,
     }
 }

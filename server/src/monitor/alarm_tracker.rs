@@ -4,13 +4,14 @@
 //! passes its changes to the timeline and to the webhook.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, Severity};
 
 use crate::convert;
 
 /// What makes two alarms the same one. The message is no part of it, because its numbers change.
-#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct AlarmKey {
     service: String,
     kind: i32,
@@ -100,6 +101,26 @@ impl AlarmTracker {
             .iter()
             .flatten()
             .map(|(_, raised)| &raised.alarm)
+    }
+
+    /// The current alarms of a service, each with its age. An unknown age is the highest one.
+    pub(crate) fn raised_for(
+        &self,
+        service: &str,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (&Alarm, Duration)> {
+        let first = AlarmKey {
+            service: service.to_owned(),
+            ..AlarmKey::default()
+        };
+        self.raised
+            .iter()
+            .flat_map(move |raised| raised.range(first.clone()..))
+            .take_while(move |(key, _)| key.service == service)
+            .map(move |(_, raised)| {
+                let age_ms = now_ms.saturating_sub(raised.since_ms.unwrap_or(0));
+                (&raised.alarm, Duration::from_millis(age_ms))
+            })
     }
 
     /// Sets `since` of the alarms that have none, if this tracker has seen them begin.

@@ -15,7 +15,7 @@ use crate::convert;
 
 mod address_conflicts;
 pub(crate) mod callers;
-mod calls;
+pub(crate) mod calls;
 pub(super) mod causes;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
@@ -23,7 +23,6 @@ mod instances;
 pub(crate) mod mass_expiry;
 pub(crate) mod other_clusters;
 pub(crate) mod other_replicas;
-pub(crate) mod outliers;
 mod pods;
 mod recovered_split;
 pub(crate) mod replica;
@@ -60,6 +59,7 @@ fn severity(kind: AlarmKind) -> Severity {
         AlarmKind::ServiceDown
         | AlarmKind::FailedOver
         | AlarmKind::CallsFail
+        | AlarmKind::RouteOutdated
         | AlarmKind::CertificateExpiring
         | AlarmKind::NoLeader
         | AlarmKind::LogsDiverged

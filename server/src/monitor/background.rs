@@ -10,15 +10,20 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use tracing::warn;
+use trimtab_load::findings::{Evidence, Raised};
 use trimtab_load::history::History;
+use trimtab_load::last_minutes::LongWindows;
+use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse, LoadHistory, TimelineKind};
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::state::Registry;
+use trimtab_registry::view::ServiceView;
 use trimtab_tls::credentials;
 
 use crate::monitor::Monitor;
 use crate::monitor::alarm_tracker::{AlarmChange, AlarmTracker, Change};
-use crate::monitor::alarms::certificates;
+use crate::monitor::alarms::{calls, certificates};
 use crate::monitor::cluster_status::own_status;
 use crate::monitor::overview::RegistryStatus;
 use crate::wall_clock;
@@ -45,6 +50,31 @@ pub(super) struct Recorded {
     /// They get each change of `alarms`. Lock `alarms` first, so that none of them misses one.
     subscribers: Mutex<Vec<mpsc::UnboundedSender<AlarmChange>>>,
     load: Mutex<History>,
+}
+
+/// What this replica has recorded about the calls of a service, beyond the last 10 seconds.
+#[derive(Debug, Default)]
+pub(crate) struct EarlierCalls {
+    long: LongWindows,
+    raised: Vec<Raised>,
+}
+
+impl EarlierCalls {
+    /// Adds the `recent` calls. See [`Evidence`].
+    pub(crate) fn evidence<'a>(
+        &'a self,
+        view: &'a ServiceView,
+        recent: &'a ServiceLoad,
+        is_settled: bool,
+    ) -> Evidence<'a> {
+        Evidence {
+            view,
+            recent,
+            long: &self.long,
+            is_settled,
+            raised: &self.raised,
+        }
+    }
 }
 
 impl Monitor {
@@ -75,11 +105,14 @@ impl Monitor {
                 .poll_load(None, TablePeriod::Unspecified, LOAD_TIMEOUT)
                 .await;
             poll.forget_idle_replicas(|replica| self.callers.poller.was_serving(replica));
+            let registry = self.cluster.raft.registry();
             let period = {
                 let mut history = self.recorded.load.lock();
                 history.add(now_ms, &poll);
+                history.last_minutes.follow_switches(&registry, now_ms);
                 history.period()
             };
+            drop(registry);
             sleep(period).await;
         }
     }
@@ -200,6 +233,28 @@ impl Monitor {
             .alarms
             .lock()
             .add_start_times(&mut service.alarms);
+    }
+
+    pub(crate) fn earlier_calls(&self, registry: &Registry, name: &ServiceName) -> EarlierCalls {
+        let Some(service) = registry.service(name) else {
+            return EarlierCalls::default();
+        };
+        let now_ms = wall_clock::now_ms();
+
+        let long = self
+            .recorded
+            .load
+            .lock()
+            .last_minutes
+            .windows(service, now_ms);
+        let tracker = self.recorded.alarms.lock();
+        let raised = tracker
+            .raised_for(name.as_str(), now_ms)
+            .filter_map(|(alarm, age)| calls::to_raised(alarm, age));
+        EarlierCalls {
+            long,
+            raised: raised.collect(),
+        }
     }
 
     /// The calls to all services in the last hour.

@@ -169,6 +169,7 @@ fn routed(
         route_revision: view.route_revision.0,
         route: Some(convert::route(&view.route)),
         fallback_route: view.fallback_route.as_deref().map(convert::route),
+        reported_route: details.stored.reported_route.as_ref().map(convert::route),
         groups,
         callers: callers.count.callers as u32,
         callers_confirmed: callers.count.confirmed as u32,

@@ -114,7 +114,7 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
         State::Done if rollout.awaits_teardown => {
             (cause, format!("{message}. The teardown waits: {newer}"))
         }
-        State::Done | State::RolledBack | State::TakenOver => (cause, message.clone()),
+        _ => (cause, message.clone()),
     }
 }
 

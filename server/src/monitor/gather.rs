@@ -192,7 +192,7 @@ impl Monitor {
             .zip(states)
             .map(|(name, (state, stored))| {
                 let expiries = expiries.remove(name.as_str()).unwrap_or_default();
-                let details = ServiceDetails::new(self, &name, stored, expiries);
+                let details = ServiceDetails::new(self, &registry, &name, stored, expiries);
                 ServiceFacts {
                     name,
                     state,

@@ -44,7 +44,7 @@ impl Monitor {
                 .ok_or(RolloutRefusal::Unknown(Revision(*id))),
             Some(Key::Service(name)) => {
                 let service = self.known_service(&registry, name)?;
-                let newest = rollouts.of(&service).next();
+                let newest = rollouts.with_bakes(&service).next();
                 newest.ok_or(RolloutRefusal::NoneOfService(service))
             }
             None => {
@@ -86,7 +86,7 @@ impl Monitor {
             open_and_recent(&registry)
         } else {
             let service = self.known_service(&registry, &request.service)?;
-            rollouts.of(&service).collect()
+            rollouts.with_bakes(&service).collect()
         };
         listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
         Ok(ListRolloutsResponse {
@@ -110,7 +110,10 @@ impl Monitor {
         registry: &Registry,
         service: &ServiceName,
     ) -> Option<v1::Rollout> {
-        let live = registry.rollouts().live(service)?;
+        let live = registry
+            .rollouts()
+            .judged(service)
+            .filter(|rollout| rollout.is_live())?;
         self.describe_rollouts(registry, &[live], Some(service))
             .await
             .pop()

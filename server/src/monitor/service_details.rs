@@ -5,8 +5,10 @@ use std::time::Duration;
 use trimtab_load::load::LOAD_WINDOW;
 use trimtab_proto::v1::MassExpiry;
 use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::state::Registry;
 
 use crate::monitor::Monitor;
+use crate::monitor::background::EarlierCalls;
 use crate::monitor::stored_state::StoredState;
 use crate::wall_clock;
 
@@ -25,6 +27,7 @@ pub(crate) struct ServiceDetails {
     /// A loss of instances in the only group with weight: its capacity before, and the time since
     /// the last instance stopped sending keepalives.
     pub(crate) loss: Option<(u64, Duration)>,
+    pub(crate) calls: EarlierCalls,
     pub(crate) stored: StoredState,
     /// The wall clock.
     pub(crate) now_ms: u64,
@@ -33,6 +36,7 @@ pub(crate) struct ServiceDetails {
 impl ServiceDetails {
     pub(crate) fn new(
         monitor: &Monitor,
+        registry: &Registry,
         service: &ServiceName,
         stored: StoredState,
         mass_expiries: Vec<MassExpiry>,
@@ -46,6 +50,7 @@ impl ServiceDetails {
                 .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
             mass_expiries,
             contested_ids: monitor.instances.keepalives.contested(service),
+            calls: monitor.earlier_calls(registry, service),
             stored,
             now_ms: wall_clock::now_ms(),
         }

@@ -8,6 +8,7 @@ use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
+use trimtab_registry::route::Route;
 use trimtab_registry::state::Registry;
 
 use crate::convert;
@@ -35,9 +36,11 @@ pub(crate) struct StoredState {
     pub(crate) updated_groups: Vec<String>,
     pub(crate) is_route_guessed: bool,
     pub(crate) has_recovered_split: bool,
+    /// After a restore: the newer route that instances have reported.
+    pub(crate) reported_route: Option<Route>,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
-    /// The newest rollout, unless the route has changed since it ended. Its values are those of
+    /// The newest rollout or bake, unless the route has changed since it ended. Its values are those of
     /// the last checkpoint.
     pub(crate) rollout: Option<Rollout>,
     /// The alarms of the live rollout. `None` without one.
@@ -70,7 +73,7 @@ impl StoredState {
             change.kind == ChangeKind::RollingUpdate && change.revision > service.route_revision()
         });
         let rollouts = registry.rollouts();
-        let newest = rollouts.of(name).next();
+        let newest = rollouts.with_bakes(name).next();
         let newest = newest
             .filter(|rollout| rollout.is_open() || rollout.revision >= service.route_revision());
         StoredState {
@@ -86,6 +89,7 @@ impl StoredState {
                 .filter_map(|change| change.subject.clone())
                 .collect(),
             is_route_guessed: service.is_route_guessed(),
+            reported_route: service.reported_route(),
             has_recovered_split: service.has_recovered_split(),
             too_small: service.too_small_groups(),
             conflicts: registry.address_conflicts(name),

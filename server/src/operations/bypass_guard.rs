@@ -30,7 +30,7 @@ impl Operations {
         let (registry, service) = (self.cluster.raft.registry(), &view.service);
         if registry
             .rollouts()
-            .of(service)
+            .with_bakes(service)
             .next()
             .is_some_and(|rollout| rollout.plan.allow_bypass)
         {

@@ -1,5 +1,6 @@
 //! Changes by operators: shift, rollback, teardown, drain and forget, each behind its guards.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tonic::Status;
@@ -28,7 +29,7 @@ use crate::wall_clock;
 const LOADS_WITHIN: Duration = Duration::from_millis(500);
 
 impl Operations {
-    /// Changes routes. Refuses to give more calls to a release that clearly fails more of them.
+    /// Changes routes. Refuses to give more calls to a release that is clearly worse.
     pub(crate) async fn shift(
         &self,
         client: Principal,
@@ -111,11 +112,15 @@ impl Operations {
             })
         });
         let quiet = quiet.transpose()?;
+        let ignores_alarms = request.ignore_alarms;
         let mut command = convert::teardown(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
         // The dry run comes first, because the reasons of `apply` are more precise.
         self.decide_for(&client, Command::Teardown(command.clone()), true)
             .await?;
+        if !ignores_alarms && !command.change.force {
+            self.check_way_back(&command).await?;
+        }
         let mut notes = self.check_unused(&mut command, quiet).await?;
         let registry = self.cluster.raft.registry();
         let all = registry
@@ -207,7 +212,7 @@ impl Operations {
         })
     }
 
-    /// Finds a release that would get more calls although it clearly fails more of them. Load is
+    /// Finds a release that would get more calls although it is clearly worse. Load is
     /// not part of the replicated state, so `apply` cannot check this. Also returns warnings.
     async fn find_failures(
         &self,
@@ -217,20 +222,33 @@ impl Operations {
         // During a rollout, `apply` refuses a shift with a better reason, or it is a repair.
         let registry = self.cluster.raft.registry();
         let services = shift.shifts.iter().map(|shift| shift.service.clone());
-        let services = services.filter(|service| registry.live_canary(service).is_none());
-        let load = self
-            .monitor
-            .load(&services.collect::<Vec<_>>(), LOADS_WITHIN)
-            .await;
+        let services: Vec<_> = services
+            .filter(|service| registry.live_canary(service).is_none())
+            .collect();
+        let load = self.monitor.load(&services, LOADS_WITHIN).await;
         let silent = load.unreachable.iter();
         let silent = silent.filter(|replica| self.callers.poller.was_serving(**replica));
         let silent = silent.map(|replica| {
             format!("replica {replica} did not answer: failed calls that its callers reported are not known")
         });
         let mut warnings: Vec<String> = silent.collect();
-        if !error_rate_guard::has_faults(&load) {
+
+        let mut with_findings = BTreeMap::new();
+        for name in &services {
+            let Ok(view) = self.callers.applied_view(name) else {
+                continue;
+            };
+            let earlier = self.monitor.earlier_calls(&registry, name);
+            let now = self.cluster.started.elapsed();
+            let is_settled = self.callers.disruptions.settles_within(now, name).is_zero();
+            if error_rate_guard::has_findings(&earlier.evidence(&view, load.of(name), is_settled)) {
+                with_findings.insert(name, (view, earlier, is_settled));
+            }
+        }
+        if with_findings.is_empty() {
             return Ok((None, warnings));
         }
+
         // A dry run returns the resulting weights, also for an even share, and detects repeated
         // requests. `force` skips the other guards, which are checked later.
         let mut plan = shift.clone();
@@ -241,10 +259,14 @@ impl Operations {
         };
         let mut failures = None;
         for change in changes.iter() {
-            if let Ok(view) = self.callers.applied_view(&change.service) {
-                let load = load.of(&change.service);
-                failures = failures.or_else(|| error_rate_guard::refusal(change, &view, load));
-                warnings.extend(error_rate_guard::warnings(change, &view, load));
+            let name = &change.service;
+            if let Some(((view, earlier, is_settled), service)) =
+                with_findings.get(name).zip(registry.service(name))
+            {
+                let evidence = earlier.evidence(view, load.of(name), *is_settled);
+                let objections = error_rate_guard::objections(change, service, &evidence);
+                failures = failures.or(objections.refusal);
+                warnings.extend(objections.warnings);
             }
         }
         Ok((failures, warnings))

@@ -1,55 +1,87 @@
-//! Refuses to shift traffic to a release that clearly fails more calls than the others, or has
-//! clearly more calls without a success (pure).
+//! Refuses to give more calls to a release that is clearly worse than one that would lose them
+//! (pure). It uses the same findings as the alarms.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trimtab_load::load::{Called, Load};
-use trimtab_load::outliers::Diagnosis;
-use trimtab_load::rate::{FAILED_MIN, Fault};
-use trimtab_load::service_load::{ClusterLoad, ServiceLoad};
+use trimtab_load::findings::{Evidence, Finding, Kind};
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
+use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
-use trimtab_registry::view::ServiceView;
 use trimtab_rollout::stored_checkpoint;
 
-use crate::monitor::alarms;
+use crate::monitor::alarms::calls;
 
-/// Whether any release has enough faults for a refusal or a warning.
-pub(crate) fn has_faults(load: &ClusterLoad) -> bool {
-    let mut loads = load.services().flat_map(|service| service.groups.values());
-    loads.any(|load| {
-        Fault::ALL
-            .iter()
-            .any(|fault| fault.rate(load).faults >= FAILED_MIN)
-    })
+/// What the calls of a service say about a change of its weights.
+#[derive(Debug, Default)]
+pub(crate) struct Objections {
+    /// The first release that gains weight and is clearly worse, with the numbers.
+    pub(crate) refusal: Option<String>,
+    /// The faulty instances of the releases that gain weight.
+    pub(crate) warnings: Vec<String>,
 }
 
-/// Compares releases that gain weight with those that lose weight. Returns the first that is
-/// clearly worse, with the numbers.
-pub(crate) fn refusal(
-    change: &RouteChange,
-    view: &ServiceView,
-    load: &ServiceLoad,
-) -> Option<String> {
-    Fault::ALL.into_iter().find_map(|fault| {
-        let diagnosis = Diagnosis::of(view, load, fault);
-        let check = |loads: &_| Vec::from_iter(compare(change, &diagnosis, loads));
-        load.findings(fault, check, |finding| finding).pop()
-    })
+/// Whether any change of the weights could have objections.
+pub(crate) fn has_findings(evidence: &Evidence<'_>) -> bool {
+    let groups: Vec<GroupName> = evidence
+        .view
+        .groups
+        .iter()
+        .map(|(group, _)| group.clone())
+        .collect();
+    !evidence
+        .findings_for_change(groups.clone(), groups)
+        .is_empty()
 }
 
-/// Names the faulty instances of the releases that gain weight.
-pub(crate) fn warnings(
+pub(crate) fn objections(
     change: &RouteChange,
-    view: &ServiceView,
-    load: &ServiceLoad,
-) -> Vec<String> {
-    let faulty = alarms::outliers::alarms(view, load).into_iter();
-    let gaining = faulty
-        .filter(|alarm| GroupName::parse(&alarm.group).is_ok_and(|group| gain(change, &group) > 0));
-    gaining.map(|alarm| alarm.to_string()).collect()
+    service: &Service,
+    evidence: &Evidence<'_>,
+) -> Objections {
+    let groups = |is_wanted: fn(i64) -> bool| {
+        let names = service.groups().map(|group| group.name.clone());
+        names
+            .filter(|group| is_wanted(gain(change, group)))
+            .collect()
+    };
+
+    let mut objections = Objections::default();
+    for finding in evidence.findings_for_change(groups(i64::is_positive), groups(i64::is_negative))
+    {
+        let Some(group) = finding
+            .subject
+            .group()
+            .filter(|group| gain(change, group) > 0)
+        else {
+            continue;
+        };
+
+        let name = service.name();
+        if finding.subject.kind() == Kind::InstanceFails {
+            objections
+                .warnings
+                .push(calls::of_finding(name, finding).to_string());
+        } else if refuses(&finding, group, service) {
+            objections.refusal.get_or_insert_with(|| {
+                format!(
+                    "in service {name}, {}. To take {group} back: trimtab rollback {name} {group}",
+                    finding.message
+                )
+            });
+        }
+    }
+    objections
+}
+
+/// An operator who returns to an older release is probably repairing an outage. Only faults of the
+/// last seconds are a reason to stop that.
+fn refuses(finding: &Finding, group: &GroupName, service: &Service) -> bool {
+    let fails_now = finding.is_recent && finding.subject.kind() == Kind::ReleaseFails;
+    finding
+        .better
+        .as_ref()
+        .is_some_and(|better| fails_now || !service.is_older(group, better))
 }
 
 /// Warns if a change takes calls from a canary whose rollout has found the control worse. A
@@ -75,32 +107,4 @@ fn gain(change: &RouteChange, group: &GroupName) -> i64 {
     let before = change.before.as_ref();
     let before = before.map_or(0, |route| route.weights.get(group));
     i64::from(change.after.weights.get(group)) - i64::from(before)
-}
-
-fn compare(
-    change: &RouteChange,
-    diagnosis: &Diagnosis<'_>,
-    loads: &BTreeMap<Called, Load>,
-) -> Option<String> {
-    let groups = || {
-        loads
-            .iter()
-            .filter_map(|(called, load)| Some((called.as_ref()?, load)))
-    };
-    let mut gaining = groups().filter(|(group, _)| gain(change, group) > 0);
-    gaining.find_map(|(group, load)| {
-        let losing = groups().filter(|(group, _)| gain(change, group) < 0);
-        let (other, lower) = diagnosis.clearly_better((group, load), losing)?;
-        let rate = diagnosis.rate(group, load);
-        let service = &change.service;
-        Some(format!(
-            "group {group} of service {service} {} {} of its {} calls, and group {other} {} of {}. \
-             To take {group} back: trimtab rollback {service} {group}",
-            diagnosis.fault.verb(),
-            rate.percent(),
-            rate.calls,
-            lower.percent(),
-            lower.calls,
-        ))
-    })
 }

@@ -8,10 +8,40 @@ use super::Registry;
 use crate::eventually::{WAIT_TIMEOUT, wait_at_most, wait_until};
 use crate::process::{Done, Process, user_command};
 
+/// The first words of the commands that wait by default.
+const WAITING: [&[&str]; 11] = [
+    &["canary"],
+    &["shift"],
+    &["switch"],
+    &["rollback"],
+    &["teardown"],
+    &["policy"],
+    &["rules"],
+    &["instance"],
+    &["rollout", "start"],
+    &["rollout", "promote"],
+    &["rollout", "abort"],
+];
+
 impl Registry {
+    /// Most tests need only the answer of the registry, and many have callers that never confirm a
+    /// change. So a command waits only if its test says `--wait` or `--check`.
+    fn command_without_wait(&self, arguments: &[&str]) -> Command {
+        let can_wait = WAITING.iter().any(|words| arguments.starts_with(words));
+        let is_decided = ["--wait", "--no-wait", "--check"]
+            .iter()
+            .any(|flag| arguments.contains(flag));
+
+        let mut command = user_command(&self.program, arguments);
+        if can_wait && !is_decided {
+            command.arg("--no-wait");
+        }
+        command
+    }
+
     /// A command of `trimtab` with these replicas as `--endpoints`, and with [`Registry::tls`].
     fn command(&self, ids: &[u64], arguments: &[&str]) -> Command {
-        let mut command = user_command(&self.program, arguments);
+        let mut command = self.command_without_wait(arguments);
         command.arg("--endpoints").arg(self.endpoints_of(ids));
         if let Some(certificate) = &self.tls {
             command.arg("--tls").arg(certificate);
@@ -31,7 +61,7 @@ impl Registry {
 
     /// Runs a command with the certificate of a role, such as `service/catalog`.
     pub fn run_as(&self, role: &str, arguments: &[&str]) -> Done {
-        let mut command = user_command(&self.program, arguments);
+        let mut command = self.command_without_wait(arguments);
         command.arg("--endpoints").arg(self.endpoints());
         command.arg("--tls").arg(self.certificates().of(role));
         Done::of(command.output().expect("it starts"))

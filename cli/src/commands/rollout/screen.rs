@@ -3,11 +3,11 @@
 use std::fmt::Write;
 
 use trimtab_admin::percent::{Percent, WHOLE};
-use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget, SignalAnswer};
+use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState, RolloutTarget, SignalAnswer};
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::rollout::{
-    awaited_step, canaries, has_ended, release, sentence, service, style,
+    awaited_step, canaries, has_ended, is_bake, noun, release, sentence, service, style,
 };
 use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
 
@@ -21,7 +21,11 @@ pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
     let mut text = headline(rollout);
     let author = author(uses_tls, &rollout.identity, &rollout.actor, &rollout.reason);
     let started = format!("started {}{author}", format_age(rollout.started_at()));
-    text += &wrapped(&format!("rollout {}:", rollout.id), FAINT, &started);
+    text += &wrapped(
+        &format!("{} {}:", noun(rollout), rollout.id),
+        FAINT,
+        &started,
+    );
     text += &steps(rollout);
     for target in &rollout.targets {
         text += &analysis::text(rollout, target);
@@ -63,6 +67,10 @@ fn headline(rollout: &Rollout) -> String {
 
 /// Lists the shares of the plan, with the current one in brackets.
 fn steps(rollout: &Rollout) -> String {
+    if is_bake(rollout) {
+        return String::new();
+    }
+
     let steps = &rollout.plan().steps_basis_points;
     let current = match rollout.state() {
         RolloutState::Done => Some(steps.len()),
@@ -91,7 +99,7 @@ fn safety(rollout: &Rollout) -> String {
         let teardown = format!("{} {when}", controls(rollout, |_| true));
         return wrapped("teardown:", PLAIN, &teardown);
     }
-    if has_ended(rollout) || rollout.step.is_none() {
+    if has_ended(rollout) || rollout.step.is_none() || is_bake(rollout) {
         return String::new();
     }
     let analyses = || rollout.targets.iter().flat_map(|target| &target.analysis);
@@ -170,6 +178,14 @@ fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
     let steer = |verb: &str, purpose| (format!("rollout {verb} {release}"), purpose);
     let abort = steer("abort", "to go back");
     match rollout.state() {
+        RolloutState::Passed => Vec::new(),
+        RolloutState::Inconclusive if rollout.cause() == RolloutCause::ControlWorse => {
+            vec![(format!("status {service}"), "to compare the releases")]
+        }
+        RolloutState::Failed | RolloutState::Inconclusive => {
+            vec![(format!("rollback {release}"), "to take it back")]
+        }
+        RolloutState::Progressing if is_bake(rollout) => Vec::new(),
         RolloutState::Starting | RolloutState::Unspecified => vec![abort],
         RolloutState::Progressing => vec![steer("pause", "to stay at this step"), abort],
         RolloutState::Paused if awaited_step(rollout).is_some() => {
@@ -197,7 +213,7 @@ fn teardowns(rollout: &Rollout) -> impl Iterator<Item = (String, &'static str)> 
     let targets = rollout.targets.iter().filter(move |_| is_manual);
     targets.flat_map(|target| {
         target.controls.iter().map(|control| {
-            let command = format!("teardown {} {control} --wait", target.service);
+            let command = format!("teardown {} {control}", target.service);
             (command, "to stop the old release")
         })
     })

@@ -5,10 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use trimtab_admin::args::PlanArgs;
 use trimtab_admin::change::ChangeOptions;
-use trimtab_admin::rollout::{Plan, RolloutKey, Start};
+use trimtab_admin::rollout::{Plan, Start};
 use trimtab_proto::v1::GroupRef;
 
 use super::check::CheckArgs;
+use super::plan_file::PlanFileArgs;
 use super::{confirmation, screen, wait};
 use crate::args::{RecordArgs, RequestIdArgs, WaitingArgs, positive_duration, service_groups};
 use crate::change;
@@ -26,14 +27,15 @@ So a job can be repeated. `trimtab rollout wait --help` describes the wait and i
 
 Examples:
   trimtab rollout start catalog v42
-  trimtab rollout start catalog=v42 cart=v17 --reason 'release 42' --wait --timeout 45m
+  trimtab rollout start catalog=v42 cart=v17 --reason 'release 42' --timeout 45m
+  trimtab rollout start catalog v42 --plan plan.toml --no-wait
   trimtab rollout start catalog v42 --steps 10%,50% --bake 5m --pause-at 10%
   trimtab rollout start catalog v42 --threshold latency=1.5x --ignore 'successes:GET /old'
   trimtab rollout start catalog v42 --check ./smoke-test
   trimtab rollout start catalog v43 --replace      roll back the rollout of v42, and try v43";
 
-const WAIT_HELP: &str = "Return when the rollout is shipped, rolled back, held or paused \
-                         [default: when stderr is a terminal]";
+const WAIT_HELP: &str =
+    "Return when the rollout is shipped, rolled back, held or paused. This is the default";
 
 #[derive(Debug, Args)]
 #[command(
@@ -56,6 +58,9 @@ pub(super) struct StartArgs {
 
     #[command(flatten)]
     check: CheckArgs,
+
+    #[command(flatten)]
+    file: PlanFileArgs,
 
     #[command(flatten)]
     plan: PlanArgs,
@@ -99,17 +104,11 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
             output.warn(&warning);
         }
     }
-    let waits = args.waiting.waits(output.is_attended()) || args.check.is_set();
-    if waits && !started.dry_run {
+    if args.waiting.waits() && !started.dry_run {
         for warning in &started.warnings {
             output.warn(warning);
         }
-        // Without a terminal, the screen of the rollout appears only at its end.
-        for warning in rollout.warnings.iter().filter(|_| !output.is_attended()) {
-            output.warn(warning);
-        }
-        let check = args.check.runner(&options.actor);
-        return wait::for_answer(context, RolloutKey::Id(rollout.id), None, check).await;
+        return wait::for_started(context, rollout, args.check.runner(&options.actor)).await;
     }
     output.result(&started, |_| {
         let text = screen::of_change(rollout, started.dry_run, context.uses_tls);
@@ -144,7 +143,7 @@ impl StartArgs {
             plan: Plan {
                 pause_for_checks: self.check.is_set(),
                 check_timeout: self.check_timeout,
-                ..self.plan.plan()
+                ..self.plan.plan().or(self.file.read()?)
             },
             replace: self.replace,
         })

@@ -61,7 +61,7 @@ pub(super) async fn move_calls(
     let steered = send(&args.steer, action, args.force, context).await?;
     if steered.dry_run {
         Ok(())
-    } else if args.waiting.waits(context.output.is_attended()) {
+    } else if args.waiting.waits() {
         confirmation::wait_for_callers(context, steered.rollout(), sent).await
     } else if args.steer.request_id.is_set() {
         confirmation::check_in_effect(context, steered.rollout()).await

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
 use trimtab_admin::rollout::RolloutKey;
 use trimtab_client::registry::DEFAULT_DEADLINE;
-use trimtab_proto::v1::{Rollout, RolloutState};
+use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 
 use super::check::{CheckArgs, CheckRunner};
 use super::progress::Progress;
@@ -19,7 +19,7 @@ use crate::actor::default_actor;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_seconds;
-use crate::output::rollout::{awaited_step, has_ended, release, sentence, summary};
+use crate::output::rollout::{awaited_step, has_ended, is_bake, noun, release, sentence, summary};
 use crate::signals::asked_to_stop;
 
 /// The interval between requests.
@@ -73,8 +73,31 @@ pub(super) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
     .await
 }
 
-/// Follows a rollout, and prints how it ended. Succeeds only if it is shipped.
-pub(super) async fn for_answer(
+/// Follows a rollout or a bake that this command has started or joined.
+pub(super) async fn for_started(
+    context: &Context,
+    rollout: &Rollout,
+    check: Option<CheckRunner>,
+) -> Result<(), CliError> {
+    // Without a terminal, the screen of the rollout appears only at its end.
+    if !context.output.is_attended() {
+        for warning in &rollout.warnings {
+            context.output.warn(warning);
+        }
+    }
+
+    let ended = for_answer(context, RolloutKey::Id(rollout.id), None, check).await;
+    match ended {
+        // A bake is never held. Its wait was ended, so there is no verdict.
+        Err(error) if is_bake(rollout) && error.exit() == ExitCode::Held => {
+            Err(CliError::new(ExitCode::Inconclusive, error.message()))
+        }
+        ended => ended,
+    }
+}
+
+/// Follows a rollout, and prints how it ended. Succeeds only if it is shipped, or a bake has passed.
+async fn for_answer(
     context: &Context,
     key: RolloutKey,
     group: Option<&str>,
@@ -120,8 +143,8 @@ async fn follow(
             Ok(answer) if answer.possibly_stale => progress.show_outage(NO_LEADER)?,
             Ok(answer) => {
                 let rollout = answer.rollout.unwrap_or_default();
-                if let (RolloutKey::Service(service), Some(group)) = (&key, group) {
-                    check_canary(&rollout, service, group)?;
+                if let RolloutKey::Service(service) = &key {
+                    check_release(&rollout, service, group)?;
                 }
                 // A newer rollout of the service must not give the answer for this one.
                 key = RolloutKey::Id(rollout.id);
@@ -143,16 +166,26 @@ async fn follow(
     }
 }
 
-fn check_canary(rollout: &Rollout, service: &str, group: &str) -> Result<(), CliError> {
+/// Checks that the newest rollout of a service is the one that is meant.
+fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Result<(), CliError> {
+    let hint = format!("to list the rollouts: trimtab rollout status {service} --list");
+    // Its verdict would not say that a release has shipped.
+    if is_bake(rollout) {
+        let message = format!("service {service} has had a bake since its last rollout");
+        return Err(CliError::new(ExitCode::Refused, message).hint(hint));
+    }
+
     let mut targets = rollout.targets.iter();
-    let Some(other) = targets.find(|target| target.service == service && target.canary != group)
+    let own = targets.find(|target| target.service == service);
+    let Some((other, group)) = own
+        .zip(group)
+        .filter(|(target, group)| target.canary != *group)
     else {
         return Ok(());
     };
     let canary = &other.canary;
     let message =
         format!("the canary of the newest rollout of service {service} is {canary}, not {group}");
-    let hint = format!("to list the rollouts: trimtab rollout status {service} --list");
     Err(CliError::new(ExitCode::Refused, message).hint(hint))
 }
 
@@ -178,7 +211,14 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
             }
             (ExitCode::RolledBack, "not shipped")
         }
+        RolloutState::TakenOver if is_bake(rollout) => (ExitCode::Replaced, "no verdict"),
         RolloutState::TakenOver => (ExitCode::RolledBack, "not shipped"),
+        RolloutState::Passed => return printed,
+        RolloutState::Failed => (ExitCode::Worse, "worse"),
+        RolloutState::Inconclusive if rollout.cause() == RolloutCause::ControlWorse => {
+            (ExitCode::ControlWorse, "the old release is worse")
+        }
+        RolloutState::Inconclusive => (ExitCode::Inconclusive, "no verdict"),
         _ => (ExitCode::Held, "not finished"),
     };
     let message = format!("{answer}: {}", summary(rollout));
@@ -196,7 +236,11 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliE
     // As in `conclude`, the answer counts more than a closed stdout.
     let _ = print(context, rollout);
     let message = match outage {
-        None => format!("{why}; the rollout goes on: {}", sentence(rollout)),
+        None => format!(
+            "{why}; the {} goes on: {}",
+            noun(rollout),
+            sentence(rollout)
+        ),
         Some(outage) => format!("{why}; the state that is shown may be old: {outage}"),
     };
     let check = if rollout.plan().pause_for_checks {

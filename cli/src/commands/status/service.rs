@@ -60,6 +60,9 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         text.push_str(&wrapped("note:", NOTICE, &note));
     }
     text.push_str(&call_notes(&shown));
+    for note in route::open_calls(status) {
+        text.push_str(&wrapped("note:", NOTICE, &note));
+    }
     for group in shown {
         if let Some(within) = group.streams_end_within() {
             let note = format!(

@@ -22,12 +22,12 @@ def ship_and_revert(run):
 
 def late_rollback(run):
     cart.at_all_calls(run)
-    trimtab("rollback cart")
+    trimtab("rollback cart --no-wait")
     cart.await_end(run, "Degraded", run.stable)
     cart.await_pods(3)
     cart.at_all_calls(run)
     with stage.syncs_stopped():
-        trimtab("rollback cart")
+        trimtab("rollback cart --no-wait")
         cart.require_only(run, run.stable)
         require(len(cart.pods()) == 6, "Argo has removed Pods")
     cart.await_end(run, "Degraded", run.stable)
@@ -97,7 +97,7 @@ def restart_and_autoscaler(run):
     run.cleanup.callback(cart.shop, "delete horizontalpodautoscaler cart")
     groups = [name, cart.status()["stableRS"]]
     until("both releases have 5 Pods", lambda: all(cart.group(each)["ready"] == 5 for each in groups), interval=2)
-    trimtab("rollback cart")
+    trimtab("rollback cart --no-wait")
     cart.await_end(run, "Degraded", run.stable)
     return "at 100%, both releases were restarted and scaled to 5 Pods; then a rollback"
 

@@ -67,7 +67,7 @@ def hosts_and_update(run):
     for host, expected in [("shop.example.com", 200), ("cart", 404), ("cart.shop.svc", 404)]:
         code, _, body = get(host, service="trimtab-ingress")
         require(code == expected, f"at the port for an ingress, {host} gets {code} {body}")
-    trimtab("rollback cart")
+    trimtab("rollback cart --no-wait")
     cart.await_end(run, "Degraded", run.stable)
     for host in ["10.96.0.99", f"{name}.cart", "cart.outlet"]:
         code, _, body = get(host)

@@ -8,7 +8,7 @@ import { h } from '../dom.js';
 import { NOTHING, author, bytes, count, duration, label, latency, percent, share } from '../format.js';
 import { groupName } from '../groups.js';
 import { ago, badge, card, notice } from '../parts.js';
-import { hasWorseSignal, isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
+import { hasWorseSignal, isBake, isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
 
 /** @type {Record<string, import('../parts.js').Tone>} */
 const TONES = { passes: 'good', inconclusive: 'warn', worse: 'bad' };
@@ -20,16 +20,16 @@ const UNITS = { bytes, count, ratio: percent, milliseconds: latency };
 export function rolloutCard(rollout, isServiceFaulty) {
   const [{ analysis, can_roll_back, controls }] = rollout.targets;
   const by = author(rollout);
-  return card('Rollout', rolloutBadge(rollout, isServiceFaulty), h('div.card-body', {},
+  return card(isBake(rollout) ? 'Bake' : 'Rollout', rolloutBadge(rollout, isServiceFaulty), h('div.card-body', {},
     h('div', {},
       h('p.rollout-state', {}, rolloutState(rollout)),
       h('p.muted', {},
         'Started ', ago(rollout.started_at), by && ` by ${by}`, rollout.reason && `: ${rollout.reason}`)),
     steps(rollout),
     // The buttons are above the texts that come and go, so that they stay in their place.
-    h('div.actions', {}, buttons(rollout)),
+    !isBake(rollout) && h('div.actions', {}, buttons(rollout)),
     comparison(rollout),
-    isLive(rollout) && rollout.step !== null && !hasWorseSignal(rollout) && evidence(rollout),
+    isLive(rollout) && !isBake(rollout) && rollout.step !== null && !hasWorseSignal(rollout) && evidence(rollout),
     rollout.message && h('p', {}, prose(rollout.message, rollout.targets)),
     isLive(rollout) && analysis?.control_problem && notice('warn', `A rollback may do harm: ${analysis.control_problem}.`),
     isLive(rollout) && !can_roll_back &&

@@ -10,7 +10,7 @@ import {
 } from '../format.js';
 import { colour, groupName } from '../groups.js';
 import { card, empty, facts, notice } from '../parts.js';
-import { isLive } from '../rollout.js';
+import { isBake, isLive } from '../rollout.js';
 
 /** The width of the line for all calls, in pixels. */
 const FULL_WIDTH = 30;
@@ -145,7 +145,7 @@ function role({ rollout }, { name, state }) {
 /** @type {(status: DescribeResponse, group: GroupStatus, isNewest: boolean) => Child} */
 function actions({ service, groups, rollout, route }, { name, state, intended_basis_points: weight }, isNewest) {
   // A live rollout owns the weights, and has its own buttons.
-  if (groups.length < 2 || state === 'remote' || (rollout && isLive(rollout))) return null;
+  if (groups.length < 2 || state === 'remote' || (rollout && isLive(rollout) && !isBake(rollout))) return null;
   const hasOnlyRules = weight === 0 && route?.rules.some((rule) => rule.group === name);
   return h('div.actions', {},
     (isNewest || hasOnlyRules) && actionButton({ ...rollBack(service, name), label: 'Roll back' }, 'small caution'),

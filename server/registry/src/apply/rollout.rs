@@ -1,5 +1,6 @@
 //! Changes a rollout together with the weights of its services. The commands are in `rollout/`.
 
+mod bake;
 mod canary_in_view;
 mod leader_move;
 mod notifications;

@@ -65,6 +65,9 @@ enumeration!(Move {
     9 Return,
     10 Warn,
     11 TryRollBack,
+    12 Pass,
+    13 Fail,
+    14 GiveUp,
 });
 
 message!(Rollout {
@@ -124,6 +127,7 @@ message!(Canary {
     3 controls: Vec<String> = [string, repeated],
     4 control_capacity: u64 = [uint64],
     5 restarts: Vec<Wire<Restart>> = [message, repeated],
+    6 baseline_until_ms: u64 = [uint64],
 });
 
 message!(Restart {
@@ -153,6 +157,7 @@ message!(Plan {
     13 counters: Vec<String> = [string, repeated],
     14 allow_bypass: bool = [bool],
     15 queries: Vec<String> = [string, repeated],
+    16 keeps_weights: bool = [bool],
 });
 
 enumeration!(IfHeld {
@@ -173,6 +178,9 @@ enumeration!(State {
     4 Done,
     5 RolledBack,
     6 TakenOver,
+    7 Passed,
+    8 Failed,
+    9 Inconclusive,
 });
 
 message!(Finding {

@@ -1,4 +1,7 @@
 //! A rollout: it moves the calls of services to new groups in steps.
+//!
+//! `trimtab bake` starts a rollout of one step that never moves, and ends with a verdict. It owns no
+//! weights, so it refuses no other change.
 
 mod notification;
 mod plan;
@@ -85,11 +88,13 @@ pub struct Canary {
     pub controls: Vec<GroupName>,
     /// Their ready capacity before the first step.
     pub control_capacity: u64,
+    /// The calls before this time are the baseline, in milliseconds since the Unix epoch.
+    pub baseline_until_ms: u64,
     /// The newest restarts in the canary and its controls, oldest first.
     pub restarts: Vec<Restart>,
 }
 
-/// The state of a rollout. The last three are ends.
+/// The state of a rollout. `Done` and the later ones are ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// It waits for enough ready instances for the first step.
@@ -106,6 +111,12 @@ pub enum State {
     RolledBack,
     /// The weights were changed in another way.
     TakenOver,
+    /// A bake has found the canary within its thresholds.
+    Passed,
+    /// A bake has found the canary worse.
+    Failed,
+    /// A bake has ended without a verdict about the canary.
+    Inconclusive,
 }
 
 /// Why a rollout has its state, or what a step waits for.
@@ -190,15 +201,26 @@ pub enum Move {
     Warn,
     /// Record that a rollout that is done no longer steps back.
     Finalize,
+    /// End a bake as [`State::Passed`].
+    Pass,
+    /// End a bake as [`State::Failed`].
+    Fail,
+    /// End a bake as [`State::Inconclusive`].
+    GiveUp,
 }
 
 impl Rollout {
     /// Whether it has not ended.
     pub fn is_live(&self) -> bool {
-        !matches!(
+        matches!(
             self.state,
-            State::Done | State::RolledBack | State::TakenOver
+            State::Starting | State::Progressing | State::Paused | State::Held
         )
+    }
+
+    /// Whether it only judges the share that its canary has. See [`Plan::keeps_weights`].
+    pub fn is_bake(&self) -> bool {
+        self.plan.keeps_weights
     }
 
     /// Whether the leader has work to do for it.
@@ -290,6 +312,9 @@ impl fmt::Display for State {
             Self::Done => "done",
             Self::RolledBack => "rolled back",
             Self::TakenOver => "taken over",
+            Self::Passed => "passed",
+            Self::Failed => "failed",
+            Self::Inconclusive => "inconclusive",
         })
     }
 }

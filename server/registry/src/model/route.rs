@@ -255,13 +255,13 @@ impl Route {
 }
 
 /// A group's share of the traffic in proportion to its ready capacity. Rounded
-/// to the nearest basis point. The group and the others each get at least one
-/// basis point.
+/// to the nearest basis point. It is at least one basis point, and at most 10 %,
+/// because a canary with as many instances as its control would get half of the calls.
 pub(crate) fn even_share(ready_capacity: u64, others: u64) -> BasisPoints {
     let total = u128::from(ready_capacity) + u128::from(others);
     let doubled = u128::from(ready_capacity) * u128::from(WHOLE) * 2;
     let nearest = (doubled + total).checked_div(2 * total).unwrap_or(0);
-    BasisPoints(nearest.clamp(1, u128::from(WHOLE - 1)) as u16)
+    BasisPoints(nearest.clamp(1, u128::from(WHOLE / 10)) as u16)
 }
 
 /// Scales weights so that they sum to `rest`. This is Hamilton's method: it
@@ -288,7 +288,7 @@ fn apportion(weights: &mut [(GroupName, u32)], rest: u32) {
 }
 
 /// Weights as operators write them: "v41 90%, v42 10%".
-pub(crate) fn shares(weights: &Weights) -> String {
+pub fn shares(weights: &Weights) -> String {
     let shares = weights
         .iter()
         .map(|(group, weight)| format!("{group} {}%", percent(weight)));

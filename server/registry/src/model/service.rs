@@ -470,21 +470,29 @@ impl Service {
 
     /// See [`ServiceView::fallback_route`](crate::model::view::ServiceView).
     pub(crate) fn fallback_route(&self) -> Option<Arc<Route>> {
-        let (route, newest) = (self.route.as_ref()?, self.known_route.as_ref()?);
-        if (&newest.weights, newest.policy) == (&route.weights, route.policy) {
-            return None;
-        }
+        let reported = self.reported_route()?;
         let tallies = self.tally();
-        let is_ready = |name: &GroupName| {
-            let is_excluded = |group: &Group| group.retiring || group.rolled_back_by.is_some();
-            !self.group(name).is_some_and(is_excluded)
-                && tallies.get(name).is_some_and(|tally| tally.ready > 0)
-        };
-        if route.weights.iter().all(|(name, _)| is_ready(name)) {
-            return None;
-        }
-        let weights = newest.weights.keep(is_ready)?;
-        let reported = newest.route().keep_rules(is_ready);
-        Some(Arc::new(reported.next(weights)))
+        let mut weights = self.route.as_ref()?.weights.iter();
+        let is_served = weights.all(|(name, _)| self.can_take_calls(name, &tallies));
+        (!is_served).then(|| Arc::new(reported))
+    }
+
+    /// After a restore: the newest route that instances have reported, for its groups that can take
+    /// calls. `None` if that is the restored route, and after an operator has chosen a route.
+    pub fn reported_route(&self) -> Option<Route> {
+        let (route, newest) = (self.route.as_ref()?, self.known_route.as_ref()?);
+        let tallies = self.tally();
+        let can_take_calls = |name: &GroupName| self.can_take_calls(name, &tallies);
+
+        let weights = newest.weights.keep(can_take_calls)?;
+        let reported = newest.route().keep_rules(can_take_calls).next(weights);
+        let is_restored = |weights| (weights, newest.policy) == (&route.weights, route.policy);
+        (!is_restored(&newest.weights) && !is_restored(&reported.weights)).then_some(reported)
+    }
+
+    fn can_take_calls(&self, name: &GroupName, tallies: &BTreeMap<GroupName, Tally>) -> bool {
+        let is_excluded = |group: &Group| group.retiring || group.rolled_back_by.is_some();
+        !self.group(name).is_some_and(is_excluded)
+            && tallies.get(name).is_some_and(|tally| tally.ready > 0)
     }
 }

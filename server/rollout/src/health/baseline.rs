@@ -118,9 +118,14 @@ impl Baseline {
     /// So more calls of a slow method do not make the service look slower. If those first calls
     /// were slower than the baseline, as a few long exports make them, they are scaled down to it.
     pub(super) fn latency_of(&self, table: &Table, settings: &Settings) -> Tally {
+        let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
+        // A bake at a large share has no first calls.
+        if self.mix.is_empty() {
+            return methods.map(|(_, latency)| latency).sum();
+        }
+
         let first = self.mix_latency();
         let baseline = first.map(|first| first.min(self.latency.unwrap_or(first)));
-        let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
         let weighted = methods.filter_map(|(method, latency)| {
             let weight = self.mix.get(method)?.mean()? / baseline?;
             Some(Tally::new(latency.total, weight * latency.calls))

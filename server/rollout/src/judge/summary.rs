@@ -1,9 +1,10 @@
-//! The message with which a rollout ships.
+//! The message with which a rollout ships, or a bake passes.
 
 use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::rollout::Rollout;
 
 use crate::analysis::Analysis;
+use crate::checkpoint::unjudged_service;
 use crate::signals::options::signals_of;
 use crate::signals::{FAILURES, RESPONSES, Signal};
 
@@ -92,6 +93,21 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
     // Several services can have the same sentence.
     sentences.dedup();
     sentences.join(". ")
+}
+
+/// For a bake that has compared only the whole service with its baseline.
+pub(super) fn of_service(services: &[Analysis]) -> String {
+    let sentences = services.iter().map(|Analysis { verdict, .. }| {
+        match (unjudged_service(verdict), verdict.canary_calls) {
+            (Some(reason), _) => format!("its calls were NOT judged: {reason}"),
+            (None, 0) => "its calls were NOT judged, because none was reported".to_owned(),
+            (None, calls) => format!(
+                "the service is within the thresholds of its baseline, after {calls} calls to this \
+                 release. Above 50%, responses and the metrics of instances are not compared"
+            ),
+        }
+    });
+    sentences.collect::<Vec<_>>().join(". ")
 }
 
 /// Such as "failures, latency and size".

@@ -6,11 +6,12 @@ use trimtab_proto::v1::MetricUnit;
 use trimtab_registry::rollout::{IfNoData, SAFE_SHARE_MAX};
 
 use super::Comparison;
+use super::counts::quiet;
 use crate::assessment::{Assessment, Classification, Context, metric};
 use crate::interval::{Interval, Origin, Sample};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
-use crate::step::{DECAY, LONG_WINDOW, SETTLING, describe_time, intervals_of};
+use crate::step::{DECAY, LONG_WINDOW, Phase, SETTLING, describe_time, intervals_of};
 
 /// A step needs so many calls to the canary, or more time.
 const CALLS_MIN: u64 = 20;
@@ -82,6 +83,7 @@ impl Calls {
             *self = Self::default();
         }
         if context.elapsed == 0
+            || context.step.phase == Phase::Shipped
             || context.is_connecting
             || canary.coverage.min(control.coverage) == 0.0
         {
@@ -194,6 +196,10 @@ fn broken_counts(context: &Context<'_>) -> Option<Assessment> {
 /// has had none gets no large share.
 fn too_few(context: &Context<'_>) -> Option<Assessment> {
     let (plan, calls) = (&context.rollout.plan, context.calls.canary);
+    if plan.judges_only_service() {
+        return quiet::too_few_calls(context, calls as f64);
+    }
+
     let is_next_safe = plan.share(context.step.index + 1) <= SAFE_SHARE_MAX;
     // A quiet service would wait for nothing here, and the baseline guards the next step.
     if is_next_safe && context.has_baseline {

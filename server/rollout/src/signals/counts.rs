@@ -10,7 +10,7 @@
 
 mod bake;
 mod describe;
-mod quiet;
+pub(super) mod quiet;
 
 use std::collections::BTreeMap;
 

@@ -14,6 +14,7 @@ use crate::sides::{Side, Sides};
 use crate::statistics::sign_test;
 use crate::statistics::tally::{Breakdown, Part, Tally, describe_part};
 use crate::step::{LONG_WINDOW, OBSERVATIONS_MIN, TREND};
+use crate::warm_up;
 
 /// The results of the sign test below which a mean is inconclusive, and below which it is worse.
 /// A service has dozens of details, and each is looked at again and again. So they need more.
@@ -22,9 +23,6 @@ const CHANCES_OF_DETAIL: (f64, f64) = (1e-3, 1e-5);
 
 /// A mean that is so many times its threshold does not pass, whatever the sign test says.
 const FAR_BEYOND: f64 = 2.0;
-
-/// A canary is still warming up if its last [`TREND`] is a tenth better than the one before.
-const IMPROVED: f64 = 0.9;
 
 /// How one mean is named and compared.
 #[derive(Clone, Debug)]
@@ -210,13 +208,14 @@ impl Rule {
         let minutes = measured
             .values(0..TREND)
             .zip(measured.values(TREND..2 * TREND));
-        context.clock.warm.min(context.clock.seen) >= 2 * TREND
-            && minutes.is_some_and(|(last, before)| {
-                let is_beyond = self.is_beyond(last);
-                let (last, before) = (self.higher_is_worse(last), self.higher_is_worse(before));
-                // This compares the ratios to the control, whose values may be 0.
-                is_beyond && last.canary * before.control >= IMPROVED * before.canary * last.control
-            })
+        minutes.is_some_and(|(last, before)| {
+            self.is_beyond(last)
+                && warm_up::has_ended(
+                    &context.clock,
+                    self.higher_is_worse(last),
+                    self.higher_is_worse(before),
+                )
+        })
     }
 }
 

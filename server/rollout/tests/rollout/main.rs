@@ -10,6 +10,7 @@
     reason = "with --nocapture, the simulations print their times"
 )]
 
+mod bake;
 mod cases;
 mod decisions;
 mod dependencies;

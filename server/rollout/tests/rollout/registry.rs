@@ -149,9 +149,13 @@ impl Log {
     pub(crate) fn ship_by_hand(&mut self, service: &str) {
         self.grow(service, "v1");
         self.grow(service, "v2");
+        self.shift(service, Target::SwitchTo("v2".parse().unwrap()));
+    }
+
+    pub(crate) fn shift(&mut self, service: &str, target: Target) {
         let shifts = vec![ServiceShift {
             service: service.parse().unwrap(),
-            target: Target::SwitchTo("v2".parse().unwrap()),
+            target,
             expected: None,
             min_ready: None,
             policy: None,
@@ -190,7 +194,7 @@ impl Log {
     }
 
     pub(crate) fn rollout(&self) -> Arc<Rollout> {
-        let mut rollouts = self.registry.rollouts().of(&"s".parse().unwrap());
+        let mut rollouts = self.registry.rollouts().with_bakes(&"s".parse().unwrap());
         Arc::clone(rollouts.next().unwrap())
     }
 }

@@ -116,19 +116,30 @@ impl World {
     /// A service with 20 calls a second. It has had them for ten minutes, when a rollout with the
     /// default plan starts.
     pub(crate) fn small(instances: usize, control: Release) -> Self {
+        let mut world = Self::with_history(instances, control);
+        world.log.start(Plan::default());
+        world
+    }
+
+    /// The same service without a rollout.
+    pub(crate) fn with_history(instances: usize, control: Release) -> Self {
         let mut world = Self {
             calls_per_second: 20.0,
             reports_unreachable: true,
             control,
             ..Self::before_rollout(Log::new(&["s"], instances))
         };
-        for _ in 0..120 {
-            world.run(5);
-            world.history.add(world.log.now_ms, &world.poll());
-        }
+        world.record(600);
         world.seconds = 0;
-        world.log.start(Plan::default());
         world
+    }
+
+    /// Runs, and adds the calls to the history.
+    pub(crate) fn record(&mut self, seconds: u32) {
+        for _ in 0..seconds / 5 {
+            self.run(5);
+            self.history.add(self.log.now_ms, &self.poll());
+        }
     }
 
     fn before_rollout(log: Log) -> Self {

@@ -75,6 +75,8 @@ pub(crate) struct Teardown {
     group: String,
     quiet_ms: Option<u64>,
     end_streams_after_ms: Option<u64>,
+    #[serde(default)]
+    ignore_alarms: bool,
     expected_route_revision: Option<u64>,
 }
 
@@ -245,6 +247,7 @@ pub(crate) async fn teardown(
         quiet: millis(change.body.quiet_ms),
         options: change.options,
         end_streams_after: millis(change.body.end_streams_after_ms),
+        ignore_alarms: change.body.ignore_alarms,
     };
     Ok(Json(
         parts.operations.teardown(change.client, request).await?,

@@ -292,7 +292,7 @@ impl Reports {
         }
     }
 
-    /// The totals of each group with a recent report.
+    /// The totals of each group with a recent report, and of its instances if it had a fault.
     pub fn active_groups(&self, now: Duration) -> LoadResponse {
         let names: Vec<ServiceName> = self.services.lock().keys().cloned().collect();
         let mut response = self.response(&names, |totals| {
@@ -300,6 +300,7 @@ impl Reports {
             let active = groups.filter(|(_, series)| series.is_active(now));
             active
                 .map(|(called, series)| group_message(now, called, series))
+                .chain(totals.instances_of_faulty_groups(now))
                 .chain(totals.scraped_messages(now))
                 .collect()
         });
@@ -401,6 +402,20 @@ impl Totals {
             .chain(instances)
             .chain(identities)
             .chain(self.scraped_messages(now))
+    }
+
+    /// Alarms need them to tell a faulty instance from a bad release.
+    fn instances_of_faulty_groups(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {
+        self.instances
+            .iter()
+            .filter(move |((called, _), series)| {
+                let group = self.groups.get(called);
+                series.is_active(now) && group.is_some_and(|group| group.has_recent_fault(now))
+            })
+            .map(move |((called, id), series)| LoadTotals {
+                instance_id: id.to_string(),
+                ..group_message(now, called, series)
+            })
     }
 
     fn scraped_messages(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {

@@ -1,16 +1,31 @@
-//! Alarms about groups that have weight or a rule, but no ready instance (pure).
+//! Alarms about a route: it names a group without a ready instance, or it is outdated (pure).
 
 use trimtab_proto::eureka;
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind, InstanceRef};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Instance, Status};
+use trimtab_registry::route::{Route, shares};
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, command, group_ref};
 use crate::callers::views::fallback::{Coverage, CoveredGroup, Level};
 
-/// Says where the calls of such groups go, and how to end that.
+/// The alarm about a restored route, after instances have `reported` a newer one.
+pub(super) fn outdated(view: &ServiceView, reported: &Route) -> Alarm {
+    let message = format!(
+        "the route {} is from a snapshot, and instances report the newer route {}",
+        shares(&view.route.weights),
+        shares(&reported.weights),
+    );
+    Alarm {
+        advice: "To take the newer one".to_owned(),
+        action: reroute(view),
+        ..alarm(AlarmKind::RouteOutdated, message)
+    }
+}
+
+/// Says where the calls of groups without a ready instance go, and how to end that.
 ///
 /// `has_successes`: callers still report successful calls. An instance that is not ready can
 /// answer, for example on a connection that was open before.

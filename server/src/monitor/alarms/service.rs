@@ -6,8 +6,9 @@ use trimtab_proto::v1::{Alarm, AlarmKind, GroupStatus};
 use trimtab_registry::view::ServiceView;
 
 use super::callers::{self, CallerFacts};
-use super::calls::Calls;
-use super::{address_conflicts, instances, mass_expiry, recovered_split, rollout, route, sources};
+use super::{
+    address_conflicts, calls, instances, mass_expiry, recovered_split, rollout, route, sources,
+};
 use crate::monitor::service_details::ServiceDetails;
 
 /// All alarms of a service, causes before their effects.
@@ -28,6 +29,9 @@ pub(in crate::monitor) fn alarms(
         route::alarms(view, has_successes)
     };
     let follows_route = alarms.is_empty() && !is_gone;
+    if let Some(reported) = &stored.reported_route {
+        alarms.insert(0, route::outdated(view, reported));
+    }
     if stored.is_route_guessed {
         alarms.extend(sources::guessed_route(view));
     }
@@ -35,8 +39,12 @@ pub(in crate::monitor) fn alarms(
     let is_down = alarms
         .iter()
         .any(|alarm| alarm.kind() == AlarmKind::ServiceDown);
-    let failures = Calls::failures(view, load).into_iter();
-    alarms.extend(failures.filter(|alarm| !is_down || alarm.kind() != AlarmKind::CallsFail));
+    let is_settled = follows_route && details.settles_within.is_zero();
+    let findings = details.calls.evidence(view, load, is_settled).findings();
+    let of_calls = findings
+        .into_iter()
+        .map(|finding| calls::of_finding(&view.service, finding));
+    alarms.extend(of_calls.filter(|alarm| !is_down || alarm.kind() != AlarmKind::CallsFail));
     let mass_expiries = details.mass_expiries.iter();
     alarms.extend(mass_expiries.map(|expiry| mass_expiry::of_service(expiry, now_ms)));
     alarms.extend(stored.too_small.iter().map(instances::too_small));
@@ -44,9 +52,8 @@ pub(in crate::monitor) fn alarms(
     let contested = details.contested_ids.iter();
     alarms.extend(contested.map(|(id, registrations)| instances::contested_id(id, *registrations)));
     // Otherwise the calls of the groups are from different seconds, and cannot be compared.
-    if follows_route && details.settles_within.is_zero() {
-        alarms.extend(Calls::shares(view, load));
-        alarms.extend(Calls::of(view, load, &load.groups).slowness());
+    if is_settled {
+        alarms.extend(calls::shares(view, load));
     }
     alarms.extend(
         groups

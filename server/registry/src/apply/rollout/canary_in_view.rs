@@ -27,7 +27,8 @@ impl Registry {
             _ => &[],
         };
         let changed = changed.chain(shifts.iter().map(|shift| &shift.service));
-        let mut rollouts = Vec::from_iter(changed.flat_map(|service| self.rollouts.of(service)));
+        let mut rollouts =
+            Vec::from_iter(changed.flat_map(|service| self.rollouts.with_bakes(service)));
         if let Outcome::Rollout { rollout, .. } = outcome {
             rollouts.push(rollout);
         }
@@ -45,7 +46,7 @@ impl Registry {
     }
 
     pub(crate) fn canary_for_view(&self, service: &ServiceName) -> Option<GroupName> {
-        let mut rollouts = self.rollouts.of(service);
+        let mut rollouts = self.rollouts.with_bakes(service);
         let judged = rollouts.find(|rollout| rollout.is_judged() && rollout.step.is_some())?;
         Some(judged.canary(service)?.group.clone())
     }

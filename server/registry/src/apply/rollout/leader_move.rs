@@ -24,9 +24,20 @@ impl Registry {
         let mut rollout = Rollout::clone(current);
         let finding = asked.finding.clone();
         let change = &rollout.own_change(&reason(&rollout, asked), asked.at_ms);
+        let is_baking = rollout.is_live() && rollout.is_bake();
         let is_running = rollout.is_live() && rollout.state != State::Paused;
         let done = match asked.to {
             Move::Stay if rollout.is_open() => self.no_change(at),
+            Move::Pass if is_baking => {
+                self.set_state(at, &mut rollout, State::Passed, finding, change)
+            }
+            Move::Fail if is_baking => {
+                self.set_state(at, &mut rollout, State::Failed, finding, change)
+            }
+            Move::GiveUp if is_baking => {
+                self.set_state(at, &mut rollout, State::Inconclusive, finding, change)
+            }
+            _ if rollout.is_bake() => return Err(RolloutRefusal::Changed.into()),
             Move::Warn if rollout.is_judged() => self.no_change(at),
             Move::Hold if is_running => {
                 self.set_state(at, &mut rollout, State::Held, finding, change)

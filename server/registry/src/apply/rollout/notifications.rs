@@ -39,6 +39,11 @@ impl Registry {
 impl Rollout {
     /// Adds a notification if the change since `before` has one.
     pub(super) fn notify(&mut self, before: Option<&Rollout>) {
+        // The script that waits for a bake acts on its verdict.
+        if self.is_bake() {
+            return;
+        }
+
         let kind = match (before, self.state) {
             (None, _) => NotificationKind::Started,
             (Some(before), _) if self.position() < before.position() => {

@@ -137,7 +137,10 @@ impl Registry {
     pub(crate) fn follow_route_changes(&mut self, at: Position, events: &[Event]) {
         for event in events {
             match event {
-                Event::ServiceEnded(service, _) => self.rollouts.drop_closed(service, 0),
+                Event::ServiceEnded(service, _) => {
+                    self.interrupt_bake(at, service, "the service has ended", None);
+                    self.rollouts.drop_closed(service, 0);
+                }
                 Event::RouteChanged(change) => self.follow(at, change),
                 _ => {}
             }
@@ -149,6 +152,10 @@ impl Registry {
         if !change.changes_weights() {
             return;
         }
+
+        let message = format!("{change} set {} to {}", change.service, shares(weights));
+        self.interrupt_bake(at, &change.service, &message, Some(change.at_ms));
+
         let rollouts: Vec<_> = self.rollouts.of(&change.service).cloned().collect();
         for (age, rollout) in rollouts.iter().enumerate() {
             let canary = rollout.canary(&change.service);
@@ -159,8 +166,7 @@ impl Registry {
             let uses_control = canary.controls.iter().any(|group| weights.get(group) > 0);
             let mut changed = Rollout::clone(rollout);
             if rollout.is_live() || is_undone {
-                let message = format!("{change} set {} to {}", change.service, shares(weights));
-                let finding = Finding::new(Cause::Operator, message);
+                let finding = Finding::new(Cause::Operator, &message);
                 let mut canaries = rollout.canaries.iter();
                 let is_complete = canaries.all(|canary| self.is_rolled_back(canary));
                 changed.route_revision = at.revision();
@@ -182,7 +188,11 @@ impl Registry {
             let mut rollout = Rollout::clone(&rollout);
             rollout.awaits_teardown = false;
             rollout.can_step_back = false;
-            if rollout.is_live() {
+            if rollout.is_bake() {
+                rollout.state = State::Inconclusive;
+                let message = "the registry was restored from a snapshot";
+                rollout.finding = Finding::new(Cause::Restored, message);
+            } else if rollout.is_live() {
                 let message = "the registry was restored from a snapshot. Check that this rollout \
                                is still wanted";
                 rollout.state = State::Paused;

@@ -98,8 +98,7 @@ impl Registry {
     }
 
     fn judged_canary(&self, service: &ServiceName) -> Option<(&Rollout, &Canary)> {
-        let newest = self.rollouts.of(service).next();
-        let rollout = newest.filter(|rollout| rollout.is_judged())?;
+        let rollout = self.rollouts.judged(service)?;
         Some((rollout, rollout.canary(service)?))
     }
 

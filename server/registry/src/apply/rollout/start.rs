@@ -27,6 +27,10 @@ impl Registry {
         let services = asked.canaries.iter().map(|canary| &canary.service);
         let names = unique(services, "canaries")?;
         asked.plan.check()?;
+        if asked.plan.keeps_weights {
+            return self.start_bake(at, asked);
+        }
+
         let request = (asked.canaries.iter())
             .map(|canary| (&canary.service, Asked::StartRollout(canary.group.clone())));
         let request: Vec<_> = request.collect();
@@ -83,41 +87,24 @@ impl Registry {
             )?;
         }
         let mut done = self.replace_rollouts(at, asked)?;
-        if self.rollouts.open().len() >= OPEN_ROLLOUTS_MAX {
-            return Err(Rejection::Full {
-                what: "the number of live rollouts".to_owned(),
-                bound: OPEN_ROLLOUTS_MAX as u64,
-                remedy: "wait until one ends; `trimtab rollout status` lists them".to_owned(),
-            });
-        }
-        let canaries = asked.canaries.iter().map(|asked| self.canary(asked));
+        self.check_room_for_rollout()?;
+
+        let canaries = asked
+            .canaries
+            .iter()
+            .map(|asked| self.canary(asked, change.at_ms));
         let mut canaries = canaries.collect::<Result<Vec<_>, _>>()?;
         canaries.sort_by(|one, other| one.service.cmp(&other.service));
-        let mut rollout = Rollout {
-            id: at.revision(),
-            revision: at.revision(),
-            canaries,
-            plan: asked.plan.clone(),
-            author: change.author.clone(),
-            reason: change.reason.clone(),
-            started_at_ms: change.at_ms,
-            changed_at_ms: change.at_ms,
-            state: State::Starting,
-            finding: Finding::default(),
-            step: None,
-            resumed_from: Cause::None,
-            route_revision: Revision::default(),
-            awaits_teardown: false,
-            can_step_back: false,
-            stepped_back_from: None,
-            has_shipped: false,
-            is_service_overruled: false,
-            is_suspicion_overruled: false,
-            step_started_at_ms: 0,
-            check_output: String::new(),
-            notifications: Vec::new(),
-            checkpoint: Bytes::new(),
-        };
+        for canary in &canaries {
+            self.interrupt_bake(
+                at,
+                &canary.service,
+                "a rollout has started",
+                Some(change.at_ms),
+            );
+        }
+
+        let mut rollout = Rollout::new(at, canaries, asked);
         done.events.extend(self.note_state(at, &rollout, change));
         match self.check_capacity(&rollout, 0) {
             Err(finding) => rollout.finding = finding,
@@ -132,6 +119,17 @@ impl Registry {
             }
         }
         Ok(self.finish(at, rollout, done))
+    }
+
+    pub(super) fn check_room_for_rollout(&self) -> Result<(), Rejection> {
+        if self.rollouts.open().len() < OPEN_ROLLOUTS_MAX {
+            return Ok(());
+        }
+        Err(Rejection::Full {
+            what: "the number of live rollouts".to_owned(),
+            bound: OPEN_ROLLOUTS_MAX as u64,
+            remedy: "wait until one ends; `trimtab rollout status` lists them".to_owned(),
+        })
     }
 
     /// After a revert, the Pods of a torn-down group can still run.
@@ -164,7 +162,7 @@ impl Registry {
         Ok(done)
     }
 
-    fn canary(&self, asked: &NewCanary) -> Result<Canary, Rejection> {
+    fn canary(&self, asked: &NewCanary, at_ms: u64) -> Result<Canary, Rejection> {
         let (service, route) = self.current(&asked.service, None)?;
         let weighted = route.weights.iter().map(|(group, _)| group.clone());
         let controls: Vec<_> = weighted.filter(|group| *group != asked.group).collect();
@@ -190,11 +188,44 @@ impl Registry {
             service: asked.service.clone(),
             group: asked.group.clone(),
             control_capacity: service.capacity_of(&controls),
+            baseline_until_ms: at_ms,
             controls,
             restarts: Vec::new(),
         };
         // A group that has calls already may have no earlier route to return to.
         self.plan_roll_back(&canary, true)?;
         Ok(canary)
+    }
+}
+
+impl Rollout {
+    /// Creates a rollout that waits for its first step.
+    pub(super) fn new(at: Position, canaries: Vec<Canary>, asked: &StartRollout) -> Self {
+        let change = &asked.change;
+        Self {
+            id: at.revision(),
+            revision: at.revision(),
+            canaries,
+            plan: asked.plan.clone(),
+            author: change.author.clone(),
+            reason: change.reason.clone(),
+            started_at_ms: change.at_ms,
+            changed_at_ms: change.at_ms,
+            state: State::Starting,
+            finding: Finding::default(),
+            step: None,
+            resumed_from: Cause::None,
+            route_revision: Revision::default(),
+            awaits_teardown: false,
+            can_step_back: false,
+            stepped_back_from: None,
+            has_shipped: false,
+            is_service_overruled: false,
+            is_suspicion_overruled: false,
+            step_started_at_ms: 0,
+            check_output: String::new(),
+            notifications: Vec::new(),
+            checkpoint: Bytes::new(),
+        }
     }
 }

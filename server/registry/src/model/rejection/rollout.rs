@@ -81,6 +81,23 @@ pub enum RolloutRefusal {
         /// The group.
         group: GroupName,
     },
+    /// The canary of a bake has no weight.
+    #[error(
+        "group {group} of service {service} has no weight, so there is nothing to judge. To give it \
+         calls: trimtab canary {service} {group}"
+    )]
+    HasNoCalls {
+        /// The service.
+        service: ServiceName,
+        /// The group.
+        group: GroupName,
+    },
+    /// A bake names a service that a rollout judges.
+    #[error(
+        "a rollout judges service {0} now, so it needs no bake. `trimtab rollout status {0}` has the \
+         verdict"
+    )]
+    Judged(ServiceName),
     /// The canary shares the calls with a newer release.
     #[error(
         "{newer} is a newer release of service {service}, and a rollout of {group} could give it \
@@ -138,6 +155,8 @@ impl RolloutRefusal {
             | Self::OtherCanary { .. }
             | Self::NoneLive { .. }
             | Self::HasAllCalls { .. }
+            | Self::HasNoCalls { .. }
+            | Self::Judged(_)
             | Self::NewerControl { .. }
             | Self::WrongState { .. } => RefusalKind::Refused,
             Self::NoneOfService(_) | Self::Unknown(_) => RefusalKind::NotFound,

@@ -45,6 +45,9 @@ pub struct Plan {
     pub allow_bypass: bool,
     /// The time from the end of the last step to the teardown of the controls. `None`: they stay.
     pub teardown_after_seconds: Option<u32>,
+    /// Whether it only judges the share that the canary has, and never changes a weight. The start
+    /// replaces `steps` by that share, which may be all calls.
+    pub keeps_weights: bool,
 }
 
 /// What happens if a step has not passed in time.
@@ -85,6 +88,7 @@ impl Default for Plan {
             queries: Vec::new(),
             allow_bypass: false,
             teardown_after_seconds: None,
+            keeps_weights: false,
         }
     }
 }
@@ -102,12 +106,20 @@ impl Plan {
         bake.unwrap_or_default() as u32
     }
 
+    /// Whether it keeps a share at which the canary cannot be compared with its control. Only the
+    /// whole service is then compared, with its baseline.
+    pub fn judges_only_service(&self) -> bool {
+        self.keeps_weights && self.share(0) > BAKE_SHARE_MAX
+    }
+
     /// Checks the bounds.
     ///
     /// # Errors
     /// The first field that breaks a rule.
     pub fn check(&self) -> Result<(), Invalid> {
-        self.check_steps()?;
+        if !self.keeps_weights {
+            self.check_steps()?;
+        }
         let mut pauses = self.pause_at.iter().enumerate();
         let is_wrong = |(index, share): &(usize, &u32)| {
             !self.steps.contains(share) || self.pause_at[..*index].contains(share)

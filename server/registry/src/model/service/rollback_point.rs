@@ -22,6 +22,26 @@ pub(crate) struct LastRaise {
 }
 
 impl Service {
+    /// The groups that had weight when `group` last got its weight. A rollback returns to them.
+    pub fn replaced_by(&self, group: &GroupName) -> impl Iterator<Item = &GroupName> + use<'_> {
+        let raise = self.group(group).and_then(|group| group.raise.as_ref());
+        let before = raise.and_then(|raise| raise.before.as_ref());
+        before
+            .into_iter()
+            .flat_map(|route| route.weights.iter().map(|(name, _)| name))
+    }
+
+    /// Whether the first group is an older release than the second one.
+    pub fn is_older(&self, group: &GroupName, other: &GroupName) -> bool {
+        let number = |name| self.group(name).map(|group| group.release_number);
+        self.group(group).is_some_and(|group| group.had_weight) && number(group) < number(other)
+    }
+
+    /// The last change of the weights. `None` if the history has none.
+    pub fn last_change_of_weights(&self) -> Option<&Arc<RouteChange>> {
+        self.history().find(|change| change.changes_weights())
+    }
+
     /// The number for a release that is newer than all others.
     pub(crate) fn next_release_number(&self) -> u64 {
         let newest = self.groups().map(|group| group.release_number).max();

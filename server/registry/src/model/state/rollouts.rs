@@ -35,10 +35,26 @@ impl Rollouts {
         self.closed.values().rev()
     }
 
-    /// The rollouts of a service, newest first.
-    pub fn of(&self, service: &ServiceName) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
+    /// The rollouts and the bakes of a service, newest first.
+    pub fn with_bakes(
+        &self,
+        service: &ServiceName,
+    ) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
         let ids = self.by_service.get(service).into_iter().flatten();
         ids.rev().filter_map(|id| self.get(*id))
+    }
+
+    /// The rollouts of a service that change its weights, newest first.
+    pub fn of(&self, service: &ServiceName) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
+        self.with_bakes(service)
+            .filter(|rollout| !rollout.is_bake())
+    }
+
+    /// The rollout or the bake that judges a service now.
+    pub fn judged(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
+        self.with_bakes(service)
+            .next()
+            .filter(|rollout| rollout.is_judged())
     }
 
     /// The live rollout of a service.
@@ -64,7 +80,9 @@ impl Rollouts {
 
     /// Drops the closed rollouts of a service, except for the newest `keep`.
     pub(crate) fn drop_closed(&mut self, service: &ServiceName, keep: usize) {
-        let closed = self.of(service).filter(|rollout| !rollout.is_open());
+        let closed = self
+            .with_bakes(service)
+            .filter(|rollout| !rollout.is_open());
         let ids: Vec<Revision> = closed.skip(keep).map(|rollout| rollout.id).collect();
         for id in ids {
             self.remove_closed(id);

@@ -35,7 +35,6 @@ pub(super) fn reason_to_wait(
     let canary = step.canary.without_outlier();
     let control = step.control;
     let name = context.name();
-    let inconclusive = |message| Some(Assessment::new(Classification::Inconclusive, message));
 
     let rate = canary.mean().unwrap_or(0.0);
     let highest = step
@@ -46,43 +45,44 @@ pub(super) fn reason_to_wait(
         && (canary.calls < CALLS_MIN
             || fisher_test::chance(canary.to_rate(), control.to_rate()) < CHANCE);
     if has_hint || fault == Fault::Failure && rate >= 0.5 {
-        return inconclusive(format!(
-            "{name} {} {:.0} of {:.0} calls, and {} {:.0} of {:.0}. The bake waits for more calls",
+        let message = format!(
+            "{name} {} {:.0} of {:.0} calls, and {} {:.0} of {:.0}. More calls must show whether that is chance",
             fault.verb(),
             canary.total,
             canary.calls,
             context.canary.control_names(),
             control.total,
             control.calls,
-        ));
+        );
+        return Some(Assessment::new(Classification::Inconclusive, message));
     }
     if fault != Fault::Failure {
         return None;
     }
 
+    too_few_calls(context, canary.calls).or_else(|| {
+        let controls = context.canary.control_names();
+        let message = format!("{controls} had no call to compare {name} with");
+        (control.calls == 0.0).then(|| Assessment::new(Classification::TooFewCalls, message))
+    })
+}
+
+/// Why a bake cannot pass with so many `calls` to the canary.
+pub(in crate::signals) fn too_few_calls(context: &Context<'_>, calls: f64) -> Option<Assessment> {
+    let name = context.name();
+
     // A release that fails each call looks like a cold one at first. So this also stops a plan
     // that continues without data.
     let later_calls = context.calls_after_cold_failure;
     if context.cold_failures > 0 && (later_calls as f64) < CALLS_MIN {
-        return inconclusive(format!(
+        let message = format!(
             "{name} has had {later_calls} calls since a new instance last failed, and the bake needs {CALLS_MIN}"
-        ));
+        );
+        return Some(Assessment::new(Classification::Inconclusive, message));
     }
 
-    let message = if canary.calls < CALLS_MIN {
-        format!(
-            "{name} had {:.0} calls, and the bake needs at least {CALLS_MIN}",
-            canary.calls
-        )
-    } else if control.calls == 0.0 {
-        format!(
-            "{} had no call to compare {name} with",
-            context.canary.control_names()
-        )
-    } else {
-        return None;
-    };
-    Some(Assessment::new(Classification::TooFewCalls, message))
+    let message = format!("{name} had {calls:.0} calls, and the bake needs at least {CALLS_MIN}");
+    (calls < CALLS_MIN).then(|| Assessment::new(Classification::TooFewCalls, message))
 }
 
 /// Says how much these calls show.

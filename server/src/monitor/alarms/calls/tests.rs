@@ -1,15 +1,34 @@
 //! Tests of the alarms about calls.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
+use trimtab_load::findings::Evidence;
+use trimtab_load::last_minutes::LongWindows;
+use trimtab_load::load::Called;
+use trimtab_load::rate::Rate;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::latency::Latencies;
 use trimtab_proto::v1::Severity;
-use trimtab_registry::name::InstanceId;
+use trimtab_registry::name::{GroupName, InstanceId};
 
 use super::*;
 use crate::callers::views::fallback::testing::Catalog;
 use crate::monitor::alarms::texts;
+
+/// The alarms that the last 10 seconds raise.
+fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
+    let evidence = Evidence {
+        view,
+        recent,
+        long: &LongWindows::default(),
+        is_settled: true,
+        raised: &[],
+    };
+    let findings = evidence.findings().into_iter();
+    findings
+        .map(|finding| of_finding(&view.service, finding))
+        .collect()
+}
 
 /// The reports of some identities. An empty identity has no TLS.
 fn observed(reports: &[(&str, &BTreeMap<Called, Load>)]) -> ServiceLoad {
@@ -46,10 +65,7 @@ fn half_and_half(loads: [(&str, Load); 2]) -> (ServiceView, BTreeMap<Called, Loa
 #[track_caller]
 fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
     let (view, loads) = half_and_half(loads);
-    assert_eq!(
-        texts(Calls::failures(&view, &observed(&[("", &loads)]))),
-        alarms
-    );
+    assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), alarms);
 }
 
 #[test]
@@ -70,19 +86,19 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
     let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
     let reports = [("web", &failing), ("eve", &forged)];
     let alarm = "50.0% of the 1200 calls to catalog fail. web reported 600 of the 600 failed calls";
-    assert_eq!(texts(Calls::failures(&view, &observed(&reports))), [alarm]);
+    assert_eq!(texts(alarms_of(&view, &observed(&reports))), [alarm]);
 
     let (_, canary) = half_and_half([("v41", load(1_500, 45)), ("v44", load(1_500, 450))]);
     let (_, forged) = half_and_half([("v41", load(0, 0)), ("v44", load(100_000, 0))]);
     let reports = [("web", &canary), ("eve", &forged)];
-    let alarms = texts(Calls::failures(&view, &observed(&reports)));
+    let alarms = texts(alarms_of(&view, &observed(&reports)));
     assert!(alarms[0].starts_with("v44 fails 30.0%"), "{alarms:?}");
 
     let (_, equal) = half_and_half([("v41", load(1_500, 30)), ("v44", load(1_500, 30))]);
     for (errors, source) in [(0, "Only the reports of several"), (10, "eve reported 10")] {
         let (_, forged) = half_and_half([("v41", load(20_000, 0)), ("v44", load(errors, errors))]);
         let reports = [("web", &equal), ("eve", &forged)];
-        let alarms = texts(Calls::failures(&view, &observed(&reports)));
+        let alarms = texts(alarms_of(&view, &observed(&reports)));
         assert!(alarms[0].contains(source), "{alarms:?}");
     }
 }
@@ -108,10 +124,7 @@ fn failed_calls_from_before_a_rollback_give_no_alarm() {
         (called("v44"), load(600, 180)),
     ]
     .into();
-    assert_eq!(
-        texts(Calls::failures(&view, &observed(&[("", &loads)]))),
-        [""; 0]
-    );
+    assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), [""; 0]);
 }
 
 #[test]
@@ -121,24 +134,18 @@ fn release_that_fails_after_a_switch_names_the_way_back() {
     let loads = [(Some(group), load(600, 60))].into();
     let alarm = "10.0% of the 600 calls to catalog fail. If v44 is the cause: trimtab \
                  rollback catalog v44";
-    assert_eq!(
-        texts(Calls::failures(&view, &observed(&[("", &loads)]))),
-        [alarm]
-    );
+    assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), [alarm]);
 }
 
 #[test]
 fn release_that_callers_do_not_reach_misses_its_share() {
     let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", load(0, 0))]);
-    let alarms = texts(Calls::shares(&view, &observed(&[("", &loads)])));
+    let alarms = texts(shares(&view, &observed(&[("", &loads)])));
     let alarm = "v44 gets 0.0% of the calls, and its share is 50.0%: callers do not reach its \
                  instances, or use an older route";
     assert_eq!(alarms, [alarm]);
     let (view, loads) = half_and_half([("v41", load(330, 0)), ("v44", load(270, 0))]);
-    assert_eq!(
-        texts(Calls::shares(&view, &observed(&[("", &loads)]))),
-        [""; 0]
-    );
+    assert_eq!(texts(shares(&view, &observed(&[("", &loads)]))), [""; 0]);
 }
 
 #[test]
@@ -152,7 +159,7 @@ fn slow_release_is_compared_with_the_fastest() {
         }
     };
     let (view, loads) = half_and_half([("v41", took(2)), ("v44", took(100))]);
-    let alarms = texts(Calls::of(&view, &ServiceLoad::default(), &loads).slowness());
+    let alarms = texts(alarms_of(&view, &observed(&[("", &loads)])));
     assert_eq!(alarms.len(), 1);
     assert!(alarms[0].starts_with("v44 is slow: half of its calls take more than "));
 }
@@ -161,10 +168,10 @@ fn slow_release_is_compared_with_the_fastest() {
 fn calls_by_name_do_not_count_for_shares() {
     let (view, loads) = half_and_half([("v41", load(9_000, 0)), ("v44", load(300, 0))]);
     let mut load = observed(&[("", &loads)]);
-    assert_eq!(Calls::shares(&view, &load).len(), 1);
+    assert_eq!(shares(&view, &load).len(), 1);
     load.by_name
         .insert(GroupName::parse("v41").ok(), self::load(8_700, 0));
-    assert_eq!(texts(Calls::shares(&view, &load)), [""; 0]);
+    assert_eq!(texts(shares(&view, &load)), [""; 0]);
 }
 
 #[test]
@@ -200,7 +207,7 @@ fn errors_of_grpc_clients_need_an_unusual_rate_or_most_calls() {
             earlier: Rate { calls, faults },
             ..observed(&[("", &loads)])
         };
-        !Calls::failures(&view, &load).is_empty()
+        !alarms_of(&view, &load).is_empty()
     };
     assert!(!has_alarm(60, (0, 0)), "the first calls");
     assert!(!has_alarm(60, (36_000, 3_500)), "as always");
@@ -226,7 +233,7 @@ fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Ve
             .or_default();
         *sum = sum.merge(load(*errors, *errors));
     }
-    texts(Calls::failures(&catalog.view(), &service))
+    texts(alarms_of(&catalog.view(), &service))
 }
 
 #[test]
@@ -242,7 +249,7 @@ fn more_harm_never_gives_a_less_severe_alarm() {
     for (calls, is_critical) in [(40, false), (100, true), (900, true), (1_000, true)] {
         let (view, loads) =
             half_and_half([("v41", load(1_000 - calls, 0)), ("v44", load(calls, calls))]);
-        let alarms = Calls::failures(&view, &observed(&[("", &loads)]));
+        let alarms = alarms_of(&view, &observed(&[("", &loads)]));
         let has_critical = alarms
             .iter()
             .any(|alarm| alarm.severity() == Severity::Critical);
@@ -259,7 +266,7 @@ fn instance_without_calls_does_not_make_the_other_one_an_outlier() {
     service
         .instances
         .insert(group, [(id, load(180, 180))].into());
-    let alarms = Calls::failures(&Catalog::with(&[("v41", 2)]).view(), &service);
+    let alarms = alarms_of(&Catalog::with(&[("v41", 2)]).view(), &service);
     let kinds = Vec::from_iter(alarms.iter().map(Alarm::kind));
     assert_eq!(kinds, [AlarmKind::CallsFail]);
 }
@@ -288,10 +295,7 @@ fn sticky_calls_do_not_count_for_shares() {
         ..load(9_000, 0)
     };
     let (view, loads) = half_and_half([("v41", sticky), ("v44", load(300, 0))]);
-    assert_eq!(
-        texts(Calls::shares(&view, &observed(&[("", &loads)]))),
-        [""; 0]
-    );
+    assert_eq!(texts(shares(&view, &observed(&[("", &loads)]))), [""; 0]);
 }
 
 #[test]
@@ -330,12 +334,7 @@ fn only_the_newest_release_is_slow_by_its_calls_in_flight() {
         ([("v41", slow), ("v44", load(60, 0))], 0),
     ] {
         let (view, loads) = half_and_half(loads);
-        assert_eq!(
-            Calls::of(&view, &ServiceLoad::default(), &loads)
-                .slowness()
-                .len(),
-            alarms
-        );
+        assert_eq!(alarms_of(&view, &observed(&[("", &loads)])).len(), alarms);
     }
 }
 
@@ -352,6 +351,6 @@ fn client_errors_of_one_sticky_user_raise_no_alarm() {
         };
         let table = load.tables.entry(GroupName::parse("v44").ok()).or_default();
         table.add("GET /", Row { status, set, sums });
-        assert_eq!(Calls::failures(&view, &load).len(), alarms);
+        assert_eq!(alarms_of(&view, &load).len(), alarms);
     }
 }

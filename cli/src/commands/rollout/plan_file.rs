@@ -1,0 +1,92 @@
+//! `--plan FILE`: reads the flags of a plan from a TOML file.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, CommandFactory as _, Parser};
+use toml::{Table, Value};
+use trimtab_admin::args::PlanArgs;
+use trimtab_admin::rollout::Plan;
+
+use crate::error::{CliError, ExitCode};
+
+#[derive(Debug, Args)]
+pub(super) struct PlanFileArgs {
+    /// A TOML file with steps, times and signals. Its keys are the flags of the plan of `rollout
+    /// start`, with _ for -. A flag replaces the value of its key
+    #[arg(long = "plan", value_name = "FILE", help_heading = "Plan")]
+    plan_file: Option<PathBuf>,
+}
+
+/// The file is parsed as flags, so both accept the same values.
+#[derive(Debug, Parser)]
+#[command(no_binary_name = true, disable_help_flag = true)]
+struct Flags {
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+impl PlanFileArgs {
+    /// The plan of the file. Without a file, it has only defaults.
+    pub(super) fn read(&self) -> Result<Plan, CliError> {
+        let Some(path) = &self.plan_file else {
+            return Ok(Plan::default());
+        };
+        let text = fs::read_to_string(path).map_err(|error| invalid(path, &error.to_string()))?;
+        parse(&text).map_err(|problem| invalid(path, &problem))
+    }
+}
+
+fn invalid(path: &Path, problem: &str) -> CliError {
+    let message = format!("--plan {}: {}", path.display(), problem.trim_end());
+    CliError::new(ExitCode::InvalidArgument, message)
+}
+
+fn parse(text: &str) -> Result<Plan, String> {
+    let table: Table = toml::from_str(text).map_err(|error| error.to_string())?;
+    let keys: Vec<String> = Flags::command()
+        .get_arguments()
+        .filter_map(|argument| Some(argument.get_long()?.replace('-', "_")))
+        .collect();
+
+    let mut flags = Vec::new();
+    for (key, value) in &table {
+        if !keys.contains(key) {
+            return Err(format!(
+                "unknown key `{key}`. The keys are {}",
+                keys.join(", ")
+            ));
+        }
+        let values = value
+            .as_array()
+            .map_or(std::slice::from_ref(value), Vec::as_slice);
+        for value in values {
+            flags.extend(flag(key, value)?);
+        }
+    }
+
+    match Flags::try_parse_from(flags) {
+        Ok(flags) => Ok(flags.plan.plan()),
+        Err(error) => {
+            // The later lines are about the command line.
+            let text = error.to_string();
+            let first = text.lines().next().unwrap_or_default();
+            Err(first.trim_start_matches("error: ").to_owned())
+        }
+    }
+}
+
+fn flag(key: &str, value: &Value) -> Result<Option<String>, String> {
+    let name = key.replace('_', "-");
+    match value {
+        Value::Boolean(false) => Ok(None),
+        Value::Boolean(true) => Ok(Some(format!("--{name}"))),
+        Value::String(text) => Ok(Some(format!("--{name}={text}"))),
+        Value::Integer(number) => Ok(Some(format!("--{name}={number}"))),
+        Value::Float(number) => Ok(Some(format!("--{name}={number}"))),
+        other => Err(format!(
+            "the value of `{key}` cannot be of the type {}",
+            other.type_str()
+        )),
+    }
+}

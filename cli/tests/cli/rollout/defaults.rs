@@ -1,0 +1,107 @@
+//! A command does the same in a script as in a terminal, and a plan can be a file.
+
+use std::fs;
+
+use serde_json::json;
+
+use super::caller::{Caller, Faults};
+use super::{BY_TIME, Releases, assert_says, only};
+
+const CATALOG: &[&str] = &["catalog"];
+
+#[test]
+fn commands_wait_without_a_terminal() {
+    let releases = Releases::of(CATALOG);
+    let start = format!("rollout start catalog v2 {BY_TIME}");
+    assert_says(&releases.job(&start, None).expect(0).stdout, &["SHIPPED"]);
+    assert_eq!(releases.weights("catalog"), only("v2"));
+
+    let faults = Faults {
+        sends_no_acks: true,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+    releases
+        .job("switch catalog v3 --timeout 5s", None)
+        .expect(7);
+    releases.job("switch catalog v2 --no-wait", None).expect(0);
+}
+
+#[test]
+fn canary_without_a_share_gets_at_most_a_tenth() {
+    let releases = Releases::of(CATALOG);
+    releases.expect(0, "canary catalog v2");
+    assert_eq!(
+        releases.weights("catalog"),
+        json!({"v1": 9_000, "v2": 1_000})
+    );
+}
+
+#[test]
+fn steps_may_end_with_all_calls() {
+    let releases = Releases::of(CATALOG);
+    releases.expect(0, "rollout start catalog v2 --steps 10,50,100");
+    let plan = &releases.rollout()["plan"];
+    assert_eq!(plan["steps_basis_points"], json!([1_000, 5_000]));
+}
+
+#[test]
+fn flag_overrules_the_plan_file() {
+    let releases = Releases::of(CATALOG);
+    let file = releases.registry.beside("plan.toml");
+    let text = "steps = [5, 50]\nstep_time = '2m'\nbake = '15m'\nignore = ['size']\n";
+    fs::write(&file, text).unwrap();
+
+    releases.expect(
+        0,
+        &format!("rollout start catalog v2 --plan {file} --bake 20m"),
+    );
+    let plan = &releases.rollout()["plan"];
+    assert_eq!(plan["steps_basis_points"], json!([500, 5_000]));
+    assert_eq!(plan["step_time_ms"], 120e3);
+    assert_eq!(plan["bake_ms"], 1_200e3);
+    assert_eq!(plan["ignore"], json!(["size"]));
+}
+
+#[test]
+fn plan_file_with_a_mistake_changes_nothing() {
+    let releases = Releases::of(CATALOG);
+    let file = releases.registry.beside("plan.toml");
+    let mistakes = [
+        ("step = '5%'", "unknown key `step`"),
+        ("force = true", "unknown key `force`"),
+        ("bake = 'soon'", "invalid value 'soon'"),
+        ("bake = ", "line 1"),
+    ];
+
+    for (text, problem) in mistakes {
+        fs::write(&file, text).unwrap();
+        let refused = releases.expect(3, &format!("rollout start catalog v2 --plan {file}"));
+        assert_says(&refused.stderr, &["plan.toml", problem]);
+    }
+    assert_eq!(releases.weights("catalog"), only("v1"));
+}
+
+#[test]
+fn teardown_keeps_the_way_back_while_the_new_release_fails() {
+    let releases = Releases::of(CATALOG);
+    releases.expect(0, "switch catalog v2");
+    let faults = Faults {
+        failed_percent: 30,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+
+    let refused = releases.expect(5, "teardown catalog v1 --quiet 1s --wait");
+    let said = [
+        "30.0% of the",
+        "trimtab rollback catalog v2",
+        "--ignore-alarms",
+    ];
+    assert_says(&refused.stderr, &said);
+
+    // A rollback does not return to v3, and the flag does not allow the release with weight.
+    releases.expect(0, "teardown catalog v3 --quiet 1s --wait");
+    releases.expect(5, "teardown catalog v2 --ignore-alarms");
+    releases.expect(0, "teardown catalog v1 --quiet 1s --wait --ignore-alarms");
+}

@@ -1,0 +1,149 @@
+//! Runs the script of `docs/guides/script.md`, with real servers and a real caller.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+use trimtab_tests::eventually::wait_at_most;
+use trimtab_tests::process::{Process, log_file, user_command};
+use trimtab_tests::registry::Registry;
+
+use super::{WORSE, assert_says, only, words};
+use crate::process::{TRIMTAB, start_registry};
+
+const GUIDE: &str = include_str!("../../../../docs/guides/script.md");
+
+/// A bake of this length has intervals of one second, and needs a baseline of 36 seconds.
+const BAKE_TIME: &str = "12s";
+const BASELINE: Duration = Duration::from_secs(42);
+const CALLS_PER_SECOND: u64 = 80;
+
+/// Other tests share the cores, so only a large difference of the latency has a meaning.
+const THRESHOLD: &str = "--threshold=latency=+200ms";
+
+const DEPLOY_TIMEOUT: Duration = Duration::from_secs(240);
+
+struct Deploy {
+    script: Process,
+    new: Process,
+    _others: [Process; 2],
+    registry: Registry,
+    directory: TempDir,
+}
+
+impl Deploy {
+    /// Starts the script for a v2 with these faults, when v1 has had enough calls for a baseline.
+    fn start(faults: &str) -> Self {
+        let registry = start_registry();
+        let directory = tempfile::tempdir().unwrap();
+
+        let serve = |group: &str, faults: &str| {
+            let line = format!("demo server catalog {group} {group} --instances 2 {faults}");
+            let server = registry.start_command(&words(&line));
+            registry.print(&["wait", "catalog", group, "--ready", "2", "--timeout", "1m"]);
+            server
+        };
+        let old = serve("v1", "");
+        let new = serve("v2", faults);
+
+        let line = format!("demo caller catalog --rate {CALLS_PER_SECOND}");
+        let caller = registry.start_command(&words(&line));
+        // The caller prints a line for each call.
+        caller.line();
+        let began = Instant::now();
+        while began.elapsed() < BASELINE {
+            caller.line();
+        }
+
+        Self {
+            script: start_script(&registry, directory.path()),
+            new,
+            _others: [old, caller],
+            registry,
+            directory,
+        }
+    }
+
+    fn output(&self) -> String {
+        fs::read_to_string(self.directory.path().join("script.log")).unwrap()
+    }
+
+    /// Waits for the end of the script, and returns all that it has printed.
+    #[track_caller]
+    fn expect(&mut self, code: i32, serving: &str) -> String {
+        let status = wait_at_most(DEPLOY_TIMEOUT, || self.script.status());
+        let output = self.output();
+        assert_eq!(
+            status.and_then(|status| status.code()),
+            Some(code),
+            "{output}"
+        );
+
+        let view = self.registry.json(&["resolve", "catalog"]);
+        assert_eq!(view["route"]["weights"], only(serving), "{output}");
+        output
+    }
+}
+
+fn start_script(registry: &Registry, directory: &Path) -> Process {
+    let (_, rest) = GUIDE.split_once("```sh\n").unwrap();
+    let (script, _) = rest.split_once("```").unwrap();
+
+    let programs = Path::new(TRIMTAB).parent().unwrap().display();
+    let script = format!("exec >&2\nPATH={programs}:$PATH\n{script}");
+    let mut command = user_command(
+        "sh",
+        &["-c", &script, "deploy", "catalog", "v1", "v2", THRESHOLD],
+    );
+    command
+        .env("TRIMTAB_ENDPOINTS", registry.endpoints())
+        .envs([
+            ("SHARE", "40%"),
+            ("CANARY_TIME", BAKE_TIME),
+            ("BAKE_TIME", BAKE_TIME),
+        ])
+        .stderr(log_file("script", directory));
+    Process::start_with_lines("deploy", command)
+}
+
+#[test]
+fn healthy_release_ships_and_the_old_one_is_torn_down() {
+    let mut deploy = Deploy::start("");
+    let output = deploy.expect(0, "v2");
+    assert_says(&output, &["v2 PASSED", "v2 PASSED"]);
+
+    deploy.registry.until(&["resolve", "catalog"], |view| {
+        let mut instances = view["instances"].as_array().unwrap().iter();
+        instances.all(|instance| instance["group"] == "v2")
+    });
+}
+
+#[test]
+fn failing_release_is_taken_back() {
+    let output = Deploy::start("--fail 20%").expect(WORSE, "v1");
+    assert_says(&output, &["failures WORSE"]);
+    assert!(!output.contains("PASSED"), "{output}");
+}
+
+#[test]
+fn release_that_lost_a_field_is_taken_back() {
+    let output = Deploy::start("--no-title 100%").expect(WORSE, "v1");
+    assert_says(&output, &["responses WORSE"]);
+    assert!(!output.contains("PASSED"), "{output}");
+}
+
+#[test]
+fn release_that_gets_slow_after_the_switch_is_taken_back() {
+    let mut deploy = Deploy::start("");
+    let switched = wait_at_most(DEPLOY_TIMEOUT, || {
+        let output = deploy.output();
+        assert!(deploy.script.status().is_none(), "{output}");
+        (output.matches("in effect on").count() == 2).then_some(())
+    });
+    assert!(switched.is_some(), "{}", deploy.output());
+
+    deploy.new.send_line("--slow 1500");
+    let output = deploy.expect(WORSE, "v1");
+    assert_says(&output, &["v2 PASSED", "service WORSE"]);
+}

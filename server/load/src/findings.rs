@@ -1,0 +1,330 @@
+//! Finds what is wrong with the calls of a service. Alarms and guards use the same findings.
+//!
+//! The same checks run in the last 10 seconds, and in windows of 1, 3 and 10 minutes. So a busy
+//! service has its finding within seconds, and a quiet one when it has had enough calls. As in the
+//! multi-window alerts of Google's SRE workbook, a long window raises a finding only while the
+//! shorter ones are beyond the threshold too.
+//!
+//! A finding that has an alarm lasts until recent calls are clearly below its threshold. Otherwise
+//! a rate near the threshold would page again and again.
+
+mod calls;
+mod checks;
+mod excess;
+
+use std::iter;
+use std::time::Duration;
+
+use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::view::ServiceView;
+
+use self::calls::{Calls, Scope};
+use self::excess::Excess;
+use crate::last_minutes::{LongWindows, Window};
+use crate::load::LOAD_WINDOW;
+use crate::rate::{FAILED_MIN, Fault};
+use crate::service_load::ServiceLoad;
+
+/// What is known about the calls of one service.
+#[derive(Clone, Copy, Debug)]
+pub struct Evidence<'a> {
+    /// Its route and its instances.
+    pub view: &'a ServiceView,
+    /// Its calls within [`LOAD_WINDOW`].
+    pub recent: &'a ServiceLoad,
+    /// Its calls of the last minutes.
+    pub long: &'a LongWindows,
+    /// Whether all of `recent` is from after the last change of the route. Otherwise the latencies
+    /// of its groups are from different seconds.
+    pub is_settled: bool,
+    /// Its findings that have an alarm now.
+    pub raised: &'a [Raised],
+}
+
+/// A finding that has an alarm.
+#[derive(Clone, Debug)]
+pub struct Raised {
+    /// The kind of its subject.
+    pub kind: Kind,
+    /// Its group. It is not read for [`Kind::ServiceFails`].
+    pub group: Option<GroupName>,
+    /// The time since the alarm began.
+    pub age: Duration,
+}
+
+/// One problem.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// What is beyond its threshold.
+    pub subject: Subject,
+    /// One or more sentences with the numbers, without a final period.
+    pub message: String,
+    /// The release that it was compared with.
+    pub better: Option<GroupName>,
+    /// The release whose rollback may end it.
+    pub suspect: Option<GroupName>,
+    /// Whether the last 10 seconds alone show it.
+    pub is_recent: bool,
+}
+
+/// A value that has a threshold.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Subject {
+    /// The failed requests of the whole service.
+    Service,
+    /// The faults of a release, against those of another one.
+    Faults(GroupName, Fault),
+    /// The successes of a release, against those before the switch to it.
+    Successes(GroupName),
+    /// The latency of a release, against another one or against the time before the switch to it.
+    Latency(GroupName),
+    /// The faults of an instance, against the others of its release.
+    Instance(GroupName, InstanceId, Fault),
+}
+
+/// The subjects that share one kind of alarm.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Kind {
+    /// [`Subject::Faults`] and [`Subject::Successes`].
+    ReleaseFails,
+    /// [`Subject::Instance`].
+    InstanceFails,
+    /// [`Subject::Service`].
+    ServiceFails,
+    /// [`Subject::Latency`].
+    ReleaseSlow,
+}
+
+// === impl Evidence ===
+
+impl Evidence<'_> {
+    /// The findings about the service, and about the releases and instances that get calls. Causes
+    /// come before their effects.
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.look_back(&Scope::in_use(self.view, self.recent));
+        findings.sort_by_key(|finding| finding.subject.kind());
+
+        // The advice is left to the finding that explains the failures.
+        let is_explained = findings
+            .iter()
+            .any(|finding| finding.subject.kind() < Kind::ServiceFails);
+        for finding in &mut findings {
+            if is_explained && finding.subject == Subject::Service {
+                finding.suspect = None;
+            }
+        }
+        findings
+    }
+
+    /// The findings for a change of the weights, in which the `gaining` releases are compared only
+    /// with the `losing` ones.
+    pub fn findings_for_change(
+        &self,
+        gaining: Vec<GroupName>,
+        losing: Vec<GroupName>,
+    ) -> Vec<Finding> {
+        self.look_back(&Scope {
+            judged: gaining,
+            compared_with: Some(losing),
+        })
+    }
+
+    fn look_back(&self, scope: &Scope) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for finding in self.recent_calls(scope).findings() {
+            add_if_new(&mut findings, finding);
+        }
+
+        let of_service = self.long.all.iter().filter_map(|window| {
+            Some((window, self.long_calls(scope, window).failure_of_service()?))
+        });
+        let of_releases = self.long.comparable().iter().flat_map(|window| {
+            let findings = self.long_calls(scope, window).comparisons();
+            findings.into_iter().map(move |finding| (window, finding))
+        });
+        for (window, finding) in of_releases.chain(of_service) {
+            if self.still_applies(scope, &finding.subject, window.length) {
+                let message = format!("{}{}", finding.message, in_the_last(window.length));
+                add_if_new(
+                    &mut findings,
+                    Finding {
+                        message,
+                        is_recent: false,
+                        ..finding
+                    },
+                );
+            }
+        }
+
+        for raised in self.raised {
+            let mut subjects = raised.subjects().into_iter();
+            if let Some(finding) =
+                subjects.find_map(|subject| self.unrecovered(scope, subject, raised.age))
+            {
+                add_if_new(&mut findings, finding);
+            }
+        }
+        findings
+    }
+
+    /// Whether the shorter windows agree with a finding of the window with this `length`.
+    fn still_applies(&self, scope: &Scope, subject: &Subject, length: Duration) -> bool {
+        let is_raised = self.raised.iter().any(|raised| raised.is_about(subject));
+        let mut shorter = self
+            .excesses(scope, subject)
+            .take_while(|(shorter, _)| *shorter < length);
+        shorter.all(|(_, excess)| {
+            if is_raised {
+                !excess.is_clearly_below()
+            } else {
+                !excess.is_below()
+            }
+        })
+    }
+
+    /// The finding for an alarm of this `age` whose calls are not clearly below its threshold yet.
+    /// It ends in any case when the longest window has too few faults for an alarm.
+    fn unrecovered(&self, scope: &Scope, subject: Subject, age: Duration) -> Option<Finding> {
+        if subject
+            .group()
+            .is_some_and(|group| !scope.judged.contains(group))
+        {
+            return None;
+        }
+        let window = self.long.all.last()?;
+        let calls = self.long_calls(scope, window);
+        let longest = calls.excess(&subject);
+        if longest.rate.faults < FAILED_MIN || longest.threshold.is_none() {
+            return None;
+        }
+
+        // A window that reaches back to the healthy time before the alarm shows no recovery.
+        let mut latest = None;
+        for (length, excess) in self.excesses(scope, &subject) {
+            if length > age.saturating_add(LOAD_WINDOW) {
+                break;
+            }
+            let excess = Excess {
+                threshold: excess.threshold.or(longest.threshold),
+                ..excess
+            };
+            if excess.is_clearly_below() {
+                return None;
+            }
+            latest = Some((length, excess));
+        }
+
+        let (length, excess) = latest
+            .filter(|(_, excess)| excess.rate.faults > 0)
+            .unwrap_or((window.length, longest));
+        Some(calls.unrecovered(subject, excess, &in_the_last(length)))
+    }
+
+    /// The length of each window and the value of a subject in it, the shortest first.
+    fn excesses<'a>(
+        &'a self,
+        scope: &'a Scope,
+        subject: &'a Subject,
+    ) -> impl Iterator<Item = (Duration, Excess)> {
+        let windows = match subject {
+            Subject::Service => &self.long.all,
+            _ => self.long.comparable(),
+        };
+        iter::once(self.recent_calls(scope))
+            .chain(windows.iter().map(|window| self.long_calls(scope, window)))
+            .map(|calls| (calls.length, calls.excess(subject)))
+    }
+
+    fn recent_calls<'a>(&'a self, scope: &'a Scope) -> Calls<'a> {
+        Calls {
+            view: self.view,
+            scope,
+            service: self.recent,
+            loads: &self.recent.groups,
+            length: LOAD_WINDOW,
+            is_long: false,
+            is_settled: self.is_settled,
+            before_switch: self.long.before_switch.as_ref(),
+        }
+    }
+
+    fn long_calls<'a>(&'a self, scope: &'a Scope, window: &'a Window) -> Calls<'a> {
+        Calls {
+            service: &window.load,
+            loads: &window.load.groups,
+            length: window.length,
+            is_long: true,
+            is_settled: true,
+            ..self.recent_calls(scope)
+        }
+    }
+}
+
+/// A release or an instance has at most one finding of each kind.
+fn add_if_new(findings: &mut Vec<Finding>, new: Finding) {
+    let is_same = |known: &Finding| match (&known.subject, &new.subject) {
+        (Subject::Instance(_, known, _), Subject::Instance(_, new, _)) => known == new,
+        (known, new) => known.kind() == new.kind() && known.group() == new.group(),
+    };
+    if !findings.iter().any(is_same) {
+        findings.push(new);
+    }
+}
+
+fn in_the_last(length: Duration) -> String {
+    match length.as_secs() {
+        seconds @ ..120 => format!(", in the last {seconds} s"),
+        seconds => format!(", in the last {} min", (seconds + 30) / 60),
+    }
+}
+
+// === impl Subject ===
+
+impl Subject {
+    /// The kind of its alarm.
+    pub fn kind(&self) -> Kind {
+        match self {
+            Self::Service => Kind::ServiceFails,
+            Self::Faults(..) | Self::Successes(_) => Kind::ReleaseFails,
+            Self::Latency(_) => Kind::ReleaseSlow,
+            Self::Instance(..) => Kind::InstanceFails,
+        }
+    }
+
+    /// Its release. `None` for the whole service.
+    pub fn group(&self) -> Option<&GroupName> {
+        match self {
+            Self::Service => None,
+            Self::Faults(group, _)
+            | Self::Successes(group)
+            | Self::Latency(group)
+            | Self::Instance(group, ..) => Some(group),
+        }
+    }
+}
+
+// === impl Raised ===
+
+impl Raised {
+    fn is_about(&self, subject: &Subject) -> bool {
+        self.kind == subject.kind()
+            && subject
+                .group()
+                .is_none_or(|group| self.group.as_ref() == Some(group))
+    }
+
+    /// The subjects that can keep it raised. An alarm about an instance does not say which one is
+    /// meant, so it lasts only while a window still finds an outlier.
+    fn subjects(&self) -> Vec<Subject> {
+        match (self.kind, self.group.clone()) {
+            (Kind::ServiceFails, _) => vec![Subject::Service],
+            (Kind::ReleaseFails, Some(group)) => vec![
+                Subject::Faults(group.clone(), Fault::Failure),
+                Subject::Faults(group.clone(), Fault::NoSuccess),
+                Subject::Successes(group),
+            ],
+            (Kind::ReleaseSlow, Some(group)) => vec![Subject::Latency(group)],
+            _ => Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The checks that prove a finding within one window.
+
+use trimtab_registry::instance::Status;
+use trimtab_registry::name::GroupName;
+
+use super::calls::{Calls, Requests, client_faults};
+use super::{Finding, Subject};
+use crate::fisher_test;
+use crate::load::Load;
+use crate::outliers::Diagnosis;
+use crate::rate::{CHANCE, FAILED_MIN, Fault, Rate, may_be_chance, much_faster, slow_estimate};
+
+/// A service that fails at least this part of its calls has a finding, also without another release
+/// to compare with.
+pub(super) const FAILED_PART_ALARM: f64 = 0.05;
+
+/// Failures above this part of the calls are never normal for a service.
+pub(super) const FAILED_PART_NORMAL_MAX: f64 = 0.5;
+
+/// A service that fails this part of its calls must not reach a finding by chance.
+const FAILED_PART_HEALTHY: f64 = 0.01;
+
+impl Calls<'_> {
+    /// The finding about the whole service does not depend on the others, so that more harm never
+    /// gives a less severe alarm.
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.comparisons();
+        findings.extend(self.by_identity(Fault::Failure, |calls| {
+            calls.failure_of_service().into_iter().collect()
+        }));
+        findings
+    }
+
+    /// The findings about releases and instances.
+    pub(super) fn comparisons(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for fault in Fault::ALL {
+            let diagnosis = Diagnosis::of(self.view, self.service, fault);
+            findings.extend(self.by_identity(fault, |calls| {
+                let judged = calls.judged();
+                judged
+                    .filter_map(|release| calls.more_faults(release, &diagnosis))
+                    .collect()
+            }));
+            findings.extend(self.outliers(&diagnosis));
+        }
+
+        if self.is_settled {
+            for (group, load) in self
+                .judged()
+                .filter(|(group, _)| self.serves_all_paths(group))
+            {
+                findings.extend(self.fewer_successes(group, load));
+                findings.extend(self.slowness(group, load));
+            }
+        }
+        findings
+    }
+
+    /// Runs a check so that the false reports of one identity change no finding of another one.
+    fn by_identity(&self, fault: Fault, check: impl Fn(Calls<'_>) -> Vec<Finding>) -> Vec<Finding> {
+        self.service.findings(
+            fault,
+            |loads| check(Calls { loads, ..*self }),
+            |finding| &mut finding.message,
+        )
+    }
+
+    /// A release that clearly has more faults than another one, also without its outliers.
+    fn more_faults(
+        &self,
+        (group, load): (&GroupName, &Load),
+        diagnosis: &Diagnosis<'_>,
+    ) -> Option<Finding> {
+        let fault = diagnosis.fault;
+        let is_compared =
+            |group: &GroupName| fault == Fault::Failure || self.serves_all_paths(group);
+        // A group without a ready instance has an alarm of its own.
+        if !is_compared(group) || load.unreachable > 0 && !self.has_ready_instance(group) {
+            return None;
+        }
+
+        let others = self.others(group).filter(|(other, _)| is_compared(other));
+        let (better, lower) = diagnosis.clearly_better((group, load), others)?;
+        let rate = diagnosis.rate(group, load);
+        let mut message = format!(
+            "{group} {} {} of its {} calls, {better} {}",
+            fault.verb(),
+            rate.percent(),
+            rate.calls,
+            lower.percent(),
+        );
+        if fault == Fault::Failure && load.unreachable > 0 {
+            message += &format!("; {} found it unreachable", load.unreachable);
+        }
+
+        // Any visitor can ask for a missing page. Failures are always shown.
+        let table = self.service.tables.get(&Some(group.clone()));
+        let is_of_one_user =
+            table.is_some_and(|table| table.is_of_one_set(|status| fault.includes(status)));
+        let may_be_of_one_user = self.is_long && load.sticky_calls > 0;
+        if fault != Fault::Failure && (is_of_one_user || may_be_of_one_user) {
+            return None;
+        }
+        if is_of_one_user {
+            message += ". One sticky user can be the cause";
+        }
+
+        Some(Finding {
+            better: Some(better.clone()),
+            suspect: Some(group.clone()),
+            ..Finding::new(Subject::Faults(group.clone(), fault), message)
+        })
+    }
+
+    fn has_ready_instance(&self, group: &GroupName) -> bool {
+        let mut instances = self.view.instances.iter();
+        instances.any(|instance| instance.group() == group && instance.status() == Status::Ready)
+    }
+
+    /// The outliers that are still ready.
+    fn outliers(&self, diagnosis: &Diagnosis<'_>) -> Vec<Finding> {
+        let ready = diagnosis.outliers.iter().filter(|outlier| {
+            let instance = self.view.instances.get(&outlier.id);
+            instance.is_some_and(|instance| instance.status() == Status::Ready)
+        });
+        // A long window still has the calls of a release that was rolled back.
+        let current =
+            ready.filter(|outlier| !self.is_long || self.scope.judged.contains(outlier.group));
+
+        let findings = current.map(|outlier| {
+            let message = format!(
+                "instance {} has {} of the {} {} of {}",
+                outlier.id,
+                outlier.faults,
+                outlier.faults_of_group,
+                diagnosis.fault.noun(),
+                outlier.group
+            );
+            let subject =
+                Subject::Instance(outlier.group.clone(), outlier.id.clone(), diagnosis.fault);
+            Finding::new(subject, message)
+        });
+        findings.collect()
+    }
+
+    /// A release whose successes have halved since the switch to it. A scanner that asks for missing
+    /// pages lowers their part too, so their number in each second must have halved as well.
+    fn fewer_successes(&self, group: &GroupName, load: &Load) -> Option<Finding> {
+        let before = self.before_switch_to(group)?;
+        let (now, usual) = (client_faults(load), client_faults(&before.load));
+        let [successful, usually_successful] = [now, usual].map(|rate| 1.0 - rate.part());
+        let usual_successes = usually_successful * before.rate * self.length.as_secs_f64();
+
+        let has_collapsed = now.faults >= FAILED_MIN
+            && successful < usually_successful / 2.0
+            && (load.successes() as f64) < usual_successes / 2.0
+            && fisher_test::chance(now, usual) < CHANCE;
+        has_collapsed.then(|| {
+            let message = format!(
+                "{group} has no success in {} of its {} calls, {} before the switch {}",
+                now.percent(),
+                now.calls,
+                before.group,
+                usual.percent(),
+            );
+            Finding {
+                suspect: Some(group.clone()),
+                ..Finding::new(Subject::Successes(group.clone()), message)
+            }
+        })
+    }
+
+    /// A release that is clearly slower than another one, or than the time before the switch to it.
+    fn slowness(&self, group: &GroupName, load: &Load) -> Option<Finding> {
+        let finding = |message| Finding::new(Subject::Latency(group.clone()), message);
+
+        for (other, usual) in self
+            .others(group)
+            .filter(|(other, _)| self.serves_all_paths(other))
+        {
+            if let Some(message) = self.slower_than(group, load, other.as_str(), usual) {
+                return Some(Finding {
+                    better: Some(other.clone()),
+                    ..finding(message)
+                });
+            }
+        }
+
+        let before = self.before_switch_to(group)?;
+        let other = format!("{} before the switch", before.group);
+        let message = self.slower_than(group, load, &other, &before.load)?;
+        Some(Finding {
+            suspect: Some(group.clone()),
+            ..finding(message)
+        })
+    }
+
+    fn slower_than(
+        &self,
+        group: &GroupName,
+        load: &Load,
+        other: &str,
+        usual: &Load,
+    ) -> Option<String> {
+        if let Some(median) = much_faster(load, usual) {
+            let own = load.latencies.quantile(0.5)?;
+            return Some(format!(
+                "{group} is slow: half of its calls take more than {own:.0?} ({other}: {median:.0?})"
+            ));
+        }
+
+        // An older release keeps its open streams when its share falls.
+        let is_newest = self.view.route.bucket_order.first() == Some(group);
+        let own = slow_estimate(load, usual).filter(|_| is_newest)?;
+        Some(format!(
+            "{group} is slow, or has many open streams: by the calls in flight, a call takes about \
+             {own:.1?}. That is over 10 times as long as with {other}"
+        ))
+    }
+
+    /// A service that fails many of its requests.
+    pub(super) fn failure_of_service(&self) -> Option<Finding> {
+        let Requests {
+            all,
+            certain,
+            no_instance,
+        } = self.requests();
+        let is_much = |rate: Rate| {
+            rate.faults >= FAILED_MIN
+                && rate.part() >= FAILED_PART_ALARM
+                && !may_be_chance(rate.faults, rate.calls, FAILED_PART_HEALTHY)
+        };
+        let is_unusual =
+            all.part() > FAILED_PART_NORMAL_MAX || all.is_clearly_above(self.service.earlier);
+        if !(is_much(certain) || is_much(all) && is_unusual) {
+            return None;
+        }
+
+        let how_many = if all.faults == all.calls {
+            format!("all {} calls", all.calls)
+        } else {
+            format!("{} of the {} calls", all.percent(), all.calls)
+        };
+        let mut message = format!("{how_many} to {} fail", self.view.service);
+        if no_instance > 0 {
+            message += &format!("; {no_instance} found no instance that callers reach");
+        }
+
+        Some(Finding {
+            suspect: self.only_release(),
+            ..Finding::new(Subject::Service, message)
+        })
+    }
+
+    /// The release that has all weight, if it has had all calls.
+    pub(super) fn only_release(&self) -> Option<GroupName> {
+        let only = self.view.route.weights.only()?;
+        let called: Vec<_> = self.called_by_route().map(|(group, _)| group).collect();
+        (called == [only] && self.requests().no_instance == 0).then(|| only.clone())
+    }
+}
+
+impl Finding {
+    pub(super) fn new(subject: Subject, message: String) -> Self {
+        Self {
+            subject,
+            message,
+            better: None,
+            suspect: None,
+            is_recent: true,
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Measures a subject against its threshold in one window, however few calls that has.
+
+use std::time::Duration;
+
+use trimtab_registry::name::GroupName;
+
+use super::calls::{Calls, Requests, client_faults};
+use super::checks::{FAILED_PART_ALARM, FAILED_PART_NORMAL_MAX};
+use super::{Finding, Subject};
+use crate::outliers::Diagnosis;
+use crate::rate::{FAULTS_ALARM, Fault, LATENCY_ALARM, Rate, SLOW_PART, chance_bound};
+
+/// Calls are clearly below a threshold if calls at the threshold look so good less often than this.
+const CHANCE_OF_RECOVERY: f64 = 1e-3;
+
+/// The calls that count against a subject, such as its failed or its slow ones.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Excess {
+    pub(super) rate: Rate,
+    /// Their highest part without a finding. `None`: the window has nothing to compare with.
+    pub(super) threshold: Option<f64>,
+}
+
+impl Excess {
+    /// False if the window does not show that.
+    pub(super) fn is_below(self) -> bool {
+        self.rate.calls > 0 && Some(self.rate.part()) < self.threshold
+    }
+
+    pub(super) fn is_clearly_below(self) -> bool {
+        self.is_below()
+            && self.threshold.is_some_and(|threshold| {
+                threshold >= 1.0
+                    || chance_bound(self.rate.faults, self.rate.calls, threshold)
+                        < CHANCE_OF_RECOVERY
+            })
+    }
+}
+
+impl Calls<'_> {
+    pub(super) fn excess(&self, subject: &Subject) -> Excess {
+        match subject {
+            Subject::Service => self.failed_requests(),
+            Subject::Faults(group, fault) => {
+                let diagnosis = Diagnosis::of(self.view, self.service, *fault);
+                Excess {
+                    rate: diagnosis.rate(group, &self.load_of(group)),
+                    threshold: self
+                        .fewest_faults(group, &diagnosis)
+                        .map(|(_, part)| FAULTS_ALARM.above(part)),
+                }
+            }
+            Subject::Successes(group) => Excess {
+                rate: client_faults(&self.load_of(group)),
+                threshold: self
+                    .before_switch_to(group)
+                    .map(|before| client_faults(&before.load).part().midpoint(1.0)),
+            },
+            Subject::Latency(group) => self.slow_calls(group),
+            Subject::Instance(group, id, fault) => {
+                let own = self
+                    .service
+                    .instances
+                    .get(group)
+                    .and_then(|all| all.get(id));
+                let rate = own.map(|load| fault.rate(load)).unwrap_or_default();
+                let all = fault.rate(&self.load_of(group));
+                let others = Rate {
+                    calls: all.calls.saturating_sub(rate.calls),
+                    faults: all.faults.saturating_sub(rate.faults),
+                };
+                // A window with few faults may not know its instances.
+                Excess {
+                    rate: if own.is_some() { rate } else { all },
+                    threshold: Some(FAULTS_ALARM.above(own.map_or(0.0, |_| others.part()))),
+                }
+            }
+        }
+    }
+
+    fn failed_requests(&self) -> Excess {
+        let Requests { all, certain, .. } = self.requests();
+        if certain == all || certain.part() >= FAILED_PART_ALARM {
+            return Excess {
+                rate: certain,
+                threshold: Some(FAILED_PART_ALARM),
+            };
+        }
+
+        // Failures that may be usual count only beyond their earlier rate.
+        let earlier = self.service.earlier;
+        let unusual = match earlier.calls {
+            0 => FAILED_PART_NORMAL_MAX,
+            _ => FAULTS_ALARM.above(earlier.part()),
+        };
+        Excess {
+            rate: all,
+            threshold: Some(unusual.clamp(FAILED_PART_ALARM, FAILED_PART_NORMAL_MAX)),
+        }
+    }
+
+    fn slow_calls(&self, group: &GroupName) -> Excess {
+        let latencies = self.load_of(group).latencies;
+        let limit = self.lowest_median(group).map(|(_, median)| {
+            Duration::from_secs_f64(LATENCY_ALARM.above(1e3 * median.as_secs_f64()) / 1e3)
+        });
+        match limit {
+            Some(limit) => Excess {
+                rate: Rate {
+                    calls: latencies.calls(),
+                    faults: latencies.calls_from(limit),
+                },
+                threshold: Some(SLOW_PART),
+            },
+            None => Excess {
+                rate: Rate::default(),
+                threshold: None,
+            },
+        }
+    }
+
+    /// The other release with the smallest part of faults, and that part.
+    fn fewest_faults(
+        &self,
+        group: &GroupName,
+        diagnosis: &Diagnosis<'_>,
+    ) -> Option<(&GroupName, f64)> {
+        self.others(group)
+            .filter(|(_, load)| load.calls > 0)
+            .map(|(other, load)| (other, diagnosis.rate(other, load).part()))
+            .min_by(|(_, a), (_, b)| a.total_cmp(b))
+    }
+
+    /// The fastest of the releases that `group` is compared with, and its median latency.
+    fn lowest_median(&self, group: &GroupName) -> Option<(&GroupName, Duration)> {
+        let before = self
+            .before_switch_to(group)
+            .map(|before| (&before.group, &before.load));
+        self.others(group)
+            .chain(before)
+            .filter_map(|(other, load)| Some((other, load.latencies.quantile(0.5)?)))
+            .min_by_key(|(_, median)| *median)
+    }
+
+    /// The finding that a subject has not clearly recovered. `when` names the window of `excess`.
+    pub(super) fn unrecovered(&self, subject: Subject, excess: Excess, when: &str) -> Finding {
+        let (part, calls) = (excess.rate.percent(), excess.rate.calls);
+        let found = match &subject {
+            Subject::Service => {
+                format!("{part} of the {calls} calls to {} fail", self.view.service)
+            }
+            Subject::Faults(group, fault) | Subject::Instance(group, _, fault) => {
+                format!("{group} {} {part} of its {calls} calls", fault.verb())
+            }
+            Subject::Successes(group) => format!(
+                "{group} {} {part} of its {calls} calls",
+                Fault::NoSuccess.verb()
+            ),
+            Subject::Latency(group) => format!("{group} is slow in {part} of its {calls} calls"),
+        };
+        let threshold = 100.0 * excess.threshold.unwrap_or_default();
+
+        let (better, suspect) = match &subject {
+            Subject::Service => (None, self.only_release()),
+            Subject::Faults(group, fault) => {
+                let diagnosis = Diagnosis::of(self.view, self.service, *fault);
+                let better = self.fewest_faults(group, &diagnosis);
+                (better.map(|(other, _)| other), Some(group.clone()))
+            }
+            Subject::Successes(group) => (None, Some(group.clone())),
+            Subject::Latency(group) => {
+                let better = self.lowest_median(group).map(|(other, _)| other);
+                (better, self.before_switch_to(group).map(|_| group.clone()))
+            }
+            Subject::Instance(..) => (None, None),
+        };
+        Finding {
+            message: format!("{found}{when}. That is not yet clearly below {threshold:.1}%"),
+            better: better.cloned(),
+            suspect,
+            is_recent: false,
+            subject,
+        }
+    }
+}

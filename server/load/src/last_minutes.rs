@@ -1,0 +1,359 @@
+//! The calls to each service in the last 10 minutes, as the long windows of its alarms.
+//!
+//! It has only the calls that followed the weights, and knows neither methods nor identities.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use trimtab_registry::history::RouteChange;
+use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::route::WHOLE;
+use trimtab_registry::service::Service;
+use trimtab_registry::state::Registry;
+
+use crate::load::{Called, Load};
+use crate::rate::{FAILED_MIN, FAULTS_ALARM, Fault, Rate, misses_share};
+use crate::service_load::ServiceLoad;
+
+/// The lengths of the long windows. They consist of whole slices, so they can be a little shorter.
+const WINDOWS_MS: [u64; 3] = [60_000, 180_000, KEPT_MS];
+const KEPT_MS: u64 = 600_000;
+const SLICE_MS: u64 = 20_000;
+
+/// Callers report once a second, so calls from before a change arrive for some time after it.
+const REPORTED_WITHIN_MS: u64 = 2_000;
+
+/// For how long a release that has got all calls is compared with those that it has replaced.
+const WATCHED_MS: u64 = 3_600_000;
+
+/// The calls of all services.
+#[derive(Debug, Default)]
+pub struct LastMinutes {
+    /// By service, the oldest slice first.
+    slices: HashMap<String, VecDeque<Slice>>,
+    /// By service, each with the revision of its switch.
+    before_switches: HashMap<String, (Revision, BeforeSwitch)>,
+}
+
+/// The long windows of one service, the shortest first.
+#[derive(Debug, Default)]
+pub struct LongWindows {
+    pub(crate) all: Vec<Window>,
+    /// The same without the time before the last change of the weights, or before the last gap in
+    /// the calls of a release. Only in them can releases be compared. `None`: there is no such time.
+    pub(crate) since_change: Option<Vec<Window>>,
+    pub(crate) before_switch: Option<BeforeSwitch>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Window {
+    pub(crate) length: Duration,
+    pub(crate) load: ServiceLoad,
+}
+
+/// The calls of the replaced releases in the 10 minutes before a switch.
+#[derive(Clone, Debug)]
+pub(crate) struct BeforeSwitch {
+    /// The one that had most weight.
+    pub(crate) group: GroupName,
+    pub(crate) load: Load,
+    /// The calls to all releases in each second.
+    pub(crate) rate: f64,
+}
+
+#[derive(Debug, Default)]
+struct Slice {
+    time_ms: Range<u64>,
+    groups: Vec<(Called, Load)>,
+    instances: BTreeMap<(GroupName, InstanceId), InstanceCalls>,
+}
+
+/// It is far smaller than a [`Load`], which has a histogram.
+#[derive(Clone, Copy, Debug, Default)]
+struct InstanceCalls {
+    calls: u64,
+    errors: u64,
+    client_faults: u64,
+}
+
+// === impl LastMinutes ===
+
+impl LastMinutes {
+    /// Adds the calls of a period. Its times are those of the wall clock, in milliseconds.
+    pub fn add(&mut self, service: &str, period_ms: Range<u64>, load: &ServiceLoad) {
+        let slices = self.slices.entry(service.to_owned()).or_default();
+        match slices.back_mut() {
+            Some(last) if period_ms.end <= last.time_ms.start + SLICE_MS => {
+                last.time_ms.end = period_ms.end;
+                last.add(load);
+            }
+            _ => {
+                let mut slice = Slice {
+                    time_ms: period_ms,
+                    ..Slice::default()
+                };
+                slice.add(load);
+                slices.push_back(slice);
+            }
+        }
+    }
+
+    /// Drops the old slices. It also drops those of the future, because the clock can be set back.
+    pub fn expire(&mut self, now_ms: u64) {
+        let kept_ms = now_ms.saturating_sub(KEPT_MS)..=now_ms;
+        self.slices.retain(|_, slices| {
+            slices.retain(|slice| kept_ms.contains(&slice.time_ms.end));
+            !slices.is_empty()
+        });
+    }
+
+    /// Keeps the calls from before each switch to a new release, for an hour.
+    pub fn follow_switches(&mut self, registry: &Registry, now_ms: u64) {
+        let mut known = std::mem::take(&mut self.before_switches);
+        for service in registry.services() {
+            let Some(switch) = watched_switch(registry, service, now_ms) else {
+                continue;
+            };
+
+            let name = service.name().as_str();
+            let before = match known.remove(name) {
+                Some((revision, before)) if revision == switch.revision => Some(before),
+                _ => self
+                    .slices
+                    .get(name)
+                    .and_then(|slices| BeforeSwitch::new(slices, switch)),
+            };
+            if let Some(before) = before {
+                self.before_switches
+                    .insert(name.to_owned(), (switch.revision, before));
+            }
+        }
+    }
+
+    /// The long windows of a service that end at `now_ms`.
+    pub fn windows(&self, service: &Service, now_ms: u64) -> LongWindows {
+        let name = service.name().as_str();
+        let Some(slices) = self.slices.get(name) else {
+            return LongWindows::default();
+        };
+        let change = service.last_change_of_weights();
+
+        let changed_ms = change.map_or(0, |change| change.at_ms + REPORTED_WITHIN_MS);
+        let comparable = slices
+            .iter()
+            .rev()
+            .take_while(|slice| slice.time_ms.start >= changed_ms && !slice.lacks_release(service))
+            .count();
+
+        let before_switch = self
+            .before_switches
+            .get(name)
+            .filter(|(revision, _)| change.is_some_and(|change| change.revision == *revision));
+        LongWindows {
+            all: windows(slices, slices.len(), now_ms),
+            since_change: (comparable < slices.len()).then(|| windows(slices, comparable, now_ms)),
+            before_switch: before_switch.map(|(_, before)| before.clone()),
+        }
+    }
+}
+
+/// The change of the last hour that gave all calls to a newer release. A rollout with its own
+/// thresholds was told to accept a difference, so its switch is not watched.
+fn watched_switch<'a>(
+    registry: &Registry,
+    service: &'a Service,
+    now_ms: u64,
+) -> Option<&'a RouteChange> {
+    let change = service.last_change_of_weights()?;
+    let group = change.after.weights.only()?;
+    if now_ms.saturating_sub(change.at_ms) > WATCHED_MS {
+        return None;
+    }
+
+    let mut replaced = change.before.as_ref()?.weights.iter();
+    let is_return = replaced.any(|(other, _)| service.is_older(group, other));
+    let is_intended = registry
+        .rollouts()
+        .with_bakes(service.name())
+        .next()
+        .is_some_and(|rollout| {
+            let has_own_thresholds =
+                !rollout.plan.thresholds.is_empty() || !rollout.plan.ignore.is_empty();
+            has_own_thresholds
+                && rollout
+                    .canary(service.name())
+                    .is_some_and(|canary| canary.group == *group)
+        });
+    (!is_return && !is_intended).then_some(change)
+}
+
+/// Sums up the newest `count` slices, for each length of a window.
+fn windows(slices: &VecDeque<Slice>, count: usize, now_ms: u64) -> Vec<Window> {
+    let mut windows = Vec::new();
+    let mut groups = BTreeMap::<Called, Load>::new();
+    let mut summed = 0;
+    for length_ms in WINDOWS_MS {
+        let newest = slices.iter().rev().take(count);
+        let within = newest.take_while(|slice| slice.time_ms.start + length_ms >= now_ms);
+        let Some(oldest) = within.clone().last() else {
+            continue;
+        };
+
+        for slice in within.clone().skip(summed) {
+            for (called, load) in &slice.groups {
+                let sum = groups.entry(called.clone()).or_default();
+                *sum = sum.merge(*load);
+            }
+            summed += 1;
+        }
+
+        let earlier = slices
+            .iter()
+            .rev()
+            .skip(summed)
+            .flat_map(|slice| &slice.groups);
+        windows.push(Window {
+            length: Duration::from_millis(now_ms.saturating_sub(oldest.time_ms.start)),
+            load: ServiceLoad {
+                instances: instances(within, &groups),
+                earlier: earlier.map(|(_, load)| Rate::of_requests(load)).sum(),
+                groups: groups.clone(),
+                ..ServiceLoad::default()
+            },
+        });
+    }
+    windows
+}
+
+/// The calls to each instance. This is most of the work, so it is done only if a group has enough
+/// faults for an alarm.
+fn instances<'a>(
+    slices: impl Iterator<Item = &'a Slice>,
+    groups: &BTreeMap<Called, Load>,
+) -> BTreeMap<GroupName, BTreeMap<InstanceId, Load>> {
+    let mut by_group = BTreeMap::<GroupName, BTreeMap<InstanceId, Load>>::new();
+    let mut rates = groups.values().map(|load| Fault::NoSuccess.rate(load));
+    if !rates.any(|rate| rate.faults >= FAILED_MIN && rate.part() > FAULTS_ALARM.margin) {
+        return by_group;
+    }
+
+    let mut sums = BTreeMap::<&(GroupName, InstanceId), InstanceCalls>::new();
+    for (instance, calls) in slices.flat_map(|slice| &slice.instances) {
+        sums.entry(instance).or_default().add(*calls);
+    }
+    for ((group, id), sum) in sums {
+        let load = Load {
+            calls: sum.calls,
+            errors: sum.errors,
+            client_errors: sum.client_faults,
+            ..Load::default()
+        };
+        by_group
+            .entry(group.clone())
+            .or_default()
+            .insert(id.clone(), load);
+    }
+    by_group
+}
+
+// === impl LongWindows ===
+
+impl LongWindows {
+    pub(crate) fn comparable(&self) -> &[Window] {
+        self.since_change.as_ref().unwrap_or(&self.all)
+    }
+}
+
+// === impl BeforeSwitch ===
+
+impl BeforeSwitch {
+    fn new(slices: &VecDeque<Slice>, switch: &RouteChange) -> Option<Self> {
+        let new = switch.after.weights.only()?;
+        let replaced = switch
+            .before
+            .as_ref()?
+            .weights
+            .iter()
+            .filter(|(group, _)| *group != new);
+        let (group, _) = replaced.max_by_key(|(_, weight)| *weight)?;
+
+        let before = slices
+            .iter()
+            .filter(|slice| slice.time_ms.end <= switch.at_ms);
+        let start_ms = before.clone().next()?.time_ms.start;
+        let time_ms = before
+            .clone()
+            .next_back()?
+            .time_ms
+            .end
+            .saturating_sub(start_ms);
+        let loads = before.flat_map(|slice| &slice.groups);
+        let calls: f64 = loads.clone().map(|(_, load)| load.calls as f64).sum();
+
+        let old = loads.filter(|(called, _)| called.as_ref() != Some(new));
+        Some(Self {
+            group: group.clone(),
+            load: old.map(|(_, load)| load).sum(),
+            rate: 1e3 * calls / time_ms.max(1) as f64,
+        })
+    }
+}
+
+// === impl Slice ===
+
+impl Slice {
+    fn add(&mut self, load: &ServiceLoad) {
+        for (called, more) in &load.groups {
+            match self.groups.iter_mut().find(|(known, _)| known == called) {
+                Some((_, sum)) => *sum = sum.merge(*more),
+                None => {
+                    self.groups.reserve_exact(1);
+                    self.groups.push((called.clone(), *more));
+                }
+            }
+        }
+
+        for (group, instances) in &load.instances {
+            for (id, load) in instances {
+                let sum = self
+                    .instances
+                    .entry((group.clone(), id.clone()))
+                    .or_default();
+                sum.add(InstanceCalls {
+                    calls: load.calls,
+                    errors: load.errors,
+                    client_faults: load.client_faults(),
+                });
+            }
+        }
+    }
+
+    /// Whether a release with weight had no call, although chance does not explain that.
+    fn lacks_release(&self, service: &Service) -> bool {
+        let calls = |(_, load): &(Called, Load)| Fault::Failure.rate(load).calls;
+        let all = self.groups.iter().map(calls).fold(0, u64::saturating_add);
+
+        let mut weights = service
+            .route()
+            .into_iter()
+            .flat_map(|route| route.weights.iter());
+        weights.any(|(group, weight)| {
+            let mut own = self
+                .groups
+                .iter()
+                .filter(|(called, _)| called.as_ref() == Some(group));
+            own.all(|own| calls(own) == 0)
+                && misses_share(0, all, f64::from(weight) / f64::from(WHOLE))
+        })
+    }
+}
+
+impl InstanceCalls {
+    fn add(&mut self, more: InstanceCalls) {
+        self.calls = self.calls.saturating_add(more.calls);
+        self.errors = self.errors.saturating_add(more.errors);
+        self.client_faults = self.client_faults.saturating_add(more.client_faults);
+    }
+}

@@ -1,0 +1,211 @@
+//! Tests of the findings about calls, in simulated time.
+
+#![allow(
+    clippy::unwrap_used,
+    reason = "what a test sets up must succeed; clippy knows test functions only"
+)]
+
+mod service;
+
+use trimtab_load::findings::Kind;
+
+use self::service::{HEALTHY, MINUTE, Release, Service};
+
+const SEEDS: u64 = 20;
+const HOUR: u64 = 60 * MINUTE;
+
+fn failing(fails: f64) -> Release {
+    Release { fails, ..HEALTHY }
+}
+
+const SLOW: Release = Release {
+    latency_ms: 2_000.0,
+    ..HEALTHY
+};
+
+/// A service that has been healthy for a quarter of an hour, and now gives v2 this share.
+fn with_share(calls_per_second: f64, percent: u32, v2: Release, seed: u64) -> Service {
+    let mut service = Service::new(calls_per_second, seed);
+    service.run(15 * MINUTE);
+    service.v2 = v2;
+    service.shift(percent);
+    service
+}
+
+#[test]
+fn small_canary_that_fails_half_of_its_calls_is_found_and_refused() {
+    for seed in 0..SEEDS {
+        let mut service = with_share(15.0, 5, failing(0.5), seed);
+        service.assert_raises(Kind::ReleaseFails, 3 * MINUTE);
+        service.run(3 * MINUTE);
+
+        assert_eq!(
+            service.pages_of(Kind::ReleaseFails),
+            1,
+            "{:?}",
+            service.pages
+        );
+        assert_eq!(service.objections_to_v2(), [Kind::ReleaseFails]);
+    }
+}
+
+#[test]
+fn release_that_is_slow_after_the_switch_is_found_for_an_hour() {
+    for seed in 0..SEEDS {
+        let mut service = with_share(5.0, 100, SLOW, seed);
+        service.assert_raises(Kind::ReleaseSlow, 3 * MINUTE);
+
+        service.run(55 * MINUTE);
+        assert_eq!(service.raised(), [Kind::ReleaseSlow]);
+        service.run(6 * MINUTE);
+        assert_eq!((service.raised(), service.pages.len()), (vec![], 1));
+    }
+}
+
+#[test]
+fn quiet_service_that_fails_all_calls_is_found() {
+    for seed in 0..SEEDS {
+        let mut service = with_share(0.5, 0, HEALTHY, seed);
+        service.v1 = failing(1.0);
+        service.assert_raises(Kind::ServiceFails, 3 * MINUTE);
+    }
+}
+
+#[test]
+fn busy_service_has_its_alarm_within_seconds_and_loses_it_after_a_repair() {
+    let mut service = with_share(500.0, 10, failing(0.2), 0);
+    service.assert_raises(Kind::ReleaseFails, 5);
+
+    service.run(5 * MINUTE);
+    service.v2 = HEALTHY;
+    service.run(MINUTE);
+    assert_eq!(service.raised(), []);
+    service.run(15 * MINUTE);
+    assert_eq!(service.pages.len(), 1, "{:?}", service.pages);
+}
+
+#[test]
+fn successes_that_collapse_after_the_switch_are_found() {
+    let not_found = Release {
+        client_errors: 1.0,
+        ..HEALTHY
+    };
+    for calls_per_second in [0.5, 5.0, 500.0] {
+        let mut service = with_share(calls_per_second, 100, not_found, 0);
+        service.assert_raises(Kind::ReleaseFails, 3 * MINUTE);
+    }
+}
+
+#[test]
+fn failure_rate_near_the_threshold_pages_once() {
+    for (seed, calls_per_second) in (0..).zip([5.0, 20.0, 100.0, 1_000.0]) {
+        let mut service = with_share(calls_per_second, 0, HEALTHY, seed);
+        service.v1 = failing(0.055);
+        service.run(HOUR);
+        assert_eq!(
+            service.pages_of(Kind::ServiceFails),
+            1,
+            "{:?}",
+            service.pages
+        );
+    }
+}
+
+#[test]
+fn alarms_about_a_release_end_with_its_rollback() {
+    for v2 in [failing(0.5), SLOW] {
+        let mut service = with_share(15.0, 5, v2, 0);
+        service.run(5 * MINUTE);
+        assert_ne!(service.raised(), []);
+
+        service.shift(0);
+        service.run(5);
+        assert_eq!(service.raised(), []);
+    }
+}
+
+#[test]
+fn one_faulty_instance_does_not_count_against_its_release() {
+    let v2 = Release {
+        has_dead_instance: true,
+        ..HEALTHY
+    };
+    for seed in 0..SEEDS {
+        let mut service = with_share(15.0, 5, v2, seed);
+        service.run(10 * MINUTE);
+        assert_eq!(
+            service.raised(),
+            [Kind::InstanceFails],
+            "{:?}",
+            service.pages
+        );
+        assert_eq!(
+            service.pages_of(Kind::ReleaseFails),
+            0,
+            "{:?}",
+            service.pages
+        );
+    }
+}
+
+#[test]
+fn outage_before_a_canary_does_not_count_against_the_old_release() {
+    let mut service = with_share(2.0, 0, HEALTHY, 0);
+    service.v1 = failing(1.0);
+    service.run(2 * MINUTE);
+
+    service.v1 = HEALTHY;
+    service.shift(50);
+    service.run(10 * MINUTE);
+    assert_eq!(
+        service.pages_of(Kind::ReleaseFails),
+        0,
+        "{:?}",
+        service.pages
+    );
+}
+
+/// The alarms of a healthy service that ships a release every three hours.
+fn false_alarms(calls_per_second: f64, fails: f64, hours: u64, seed: u64) -> Vec<(Kind, String)> {
+    let mut pages = Vec::new();
+    for deploy in 0..hours / 3 {
+        let mut service = Service::new(calls_per_second, 1_000 * seed + deploy);
+        (service.v1, service.v2) = (failing(fails), failing(fails));
+        for (percent, minutes) in [(0, 30), (5, 45), (50, 45), (100, 60)] {
+            service.shift(percent);
+            service.run(minutes * MINUTE);
+        }
+        pages.extend(service.pages);
+    }
+    pages
+}
+
+const RATES: [f64; 7] = [0.05, 0.5, 2.0, 5.0, 20.0, 100.0, 1_000.0];
+
+#[test]
+fn healthy_services_have_no_alarm_during_a_deploy() {
+    for calls_per_second in RATES {
+        assert_eq!(false_alarms(calls_per_second, 0.01, 3, 0), []);
+    }
+}
+
+#[test]
+#[ignore = "it simulates 140 weeks"]
+fn healthy_services_have_under_one_false_alarm_in_a_week() {
+    const WEEKS: u64 = 10;
+    for calls_per_second in RATES {
+        for fails in [0.002, 0.01] {
+            let weeks = (0..WEEKS).map(|seed| false_alarms(calls_per_second, fails, 7 * 24, seed));
+            let pages: Vec<_> = weeks.flatten().collect();
+            assert!(
+                pages.len() < WEEKS as usize / 2,
+                "{calls_per_second}, {fails}: {pages:#?}"
+            );
+            eprintln!(
+                "FALSE {calls_per_second} {fails} {} {:?}",
+                pages.len(),
+                pages.first()
+            );
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! A service with two releases and random calls, and the alarms that its findings raise.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use trimtab_load::findings::{Evidence, Finding, Kind, Raised};
+use trimtab_load::last_minutes::LastMinutes;
+use trimtab_load::load::{LOAD_WINDOW, Load};
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_proto::latency::Latencies;
+use trimtab_registry::command::{Change, Command, Register, ServiceShift, Shift, Target};
+use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::revision::Position;
+use trimtab_registry::route::Weights;
+use trimtab_registry::state::Registry;
+
+/// All times of this module are in seconds.
+pub(crate) const MINUTE: u64 = 60;
+const PERIOD: u64 = 5;
+
+const INSTANCES: u64 = 4;
+
+/// The most latencies that are drawn for an instance in one period. Each stands for several calls.
+const DRAWS_MAX: u64 = 20;
+
+/// How a release answers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Release {
+    /// The parts of its calls that fail, and that get a client error.
+    pub(crate) fails: f64,
+    pub(crate) client_errors: f64,
+    /// The median. Single calls take from a fifth of it to five times as long.
+    pub(crate) latency_ms: f64,
+    /// Whether its first instance fails all calls.
+    pub(crate) has_dead_instance: bool,
+}
+
+pub(crate) const HEALTHY: Release = Release {
+    fails: 0.0,
+    client_errors: 0.0,
+    latency_ms: 20.0,
+    has_dead_instance: false,
+};
+
+pub(crate) struct Service {
+    pub(crate) v1: Release,
+    pub(crate) v2: Release,
+    /// Each alarm that has begun.
+    pub(crate) pages: Vec<(Kind, String)>,
+    calls_per_second: f64,
+    random: SmallRng,
+    name: ServiceName,
+    registry: Registry,
+    now: u64,
+    changed_at: u64,
+    /// The two periods of the short window.
+    recent: VecDeque<ServiceLoad>,
+    last_minutes: LastMinutes,
+    raised: Vec<Raised>,
+}
+
+impl Service {
+    /// v1 has all calls.
+    pub(crate) fn new(calls_per_second: f64, seed: u64) -> Self {
+        let mut service = Self {
+            v1: HEALTHY,
+            v2: HEALTHY,
+            pages: Vec::new(),
+            calls_per_second,
+            random: SmallRng::seed_from_u64(seed),
+            name: "s".parse().unwrap(),
+            registry: Registry::new(),
+            now: 0,
+            changed_at: 0,
+            recent: VecDeque::new(),
+            last_minutes: LastMinutes::default(),
+            raised: Vec::new(),
+        };
+        for group in ["v1", "v2"] {
+            (0..INSTANCES).for_each(|number| service.register(group, number));
+        }
+        service
+    }
+
+    /// Gives v2 this share, and v1 the rest.
+    pub(crate) fn shift(&mut self, percent: u32) {
+        let shares = [("v1", 100 - percent), ("v2", percent)];
+        let weights = shares
+            .into_iter()
+            .filter(|(_, percent)| *percent > 0)
+            .map(|(name, percent)| (group(name), 100 * percent));
+        let shift = ServiceShift {
+            service: self.name.clone(),
+            target: Target::Weights(Weights::new(weights).unwrap()),
+            expected: None,
+            min_ready: None,
+            policy: None,
+            rules: None,
+        };
+
+        self.changed_at = self.now;
+        self.apply(&Command::Shift(Shift {
+            shifts: vec![shift],
+            change: Change {
+                at_ms: 1_000 * self.now,
+                ..Change::default()
+            },
+        }));
+    }
+
+    pub(crate) fn run(&mut self, seconds: u64) {
+        for _ in 0..seconds / PERIOD {
+            self.make_calls();
+            self.update_alarms();
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_raises(&mut self, kind: Kind, within: u64) {
+        self.run(within);
+        assert!(self.raised().contains(&kind), "{:?}", self.pages);
+    }
+
+    pub(crate) fn raised(&self) -> Vec<Kind> {
+        self.raised.iter().map(|raised| raised.kind).collect()
+    }
+
+    pub(crate) fn pages_of(&self, kind: Kind) -> usize {
+        self.pages
+            .iter()
+            .filter(|(paged, _)| *paged == kind)
+            .count()
+    }
+
+    /// The findings about v2 that the guard of a switch to it sees.
+    pub(crate) fn objections_to_v2(&self) -> Vec<Kind> {
+        let findings = self
+            .find(|evidence| evidence.findings_for_change(vec![group("v2")], vec![group("v1")]));
+        let subjects = findings.iter().map(|finding| &finding.subject);
+        subjects
+            .filter(|subject| subject.group().is_some())
+            .map(|subject| subject.kind())
+            .collect()
+    }
+
+    fn find(&self, findings: impl Fn(Evidence<'_>) -> Vec<Finding>) -> Vec<Finding> {
+        let mut recent = ServiceLoad::default();
+        for period in &self.recent {
+            for (group, instances) in &period.instances {
+                for (id, load) in instances {
+                    add(&mut recent, group, id.as_str(), *load);
+                }
+            }
+        }
+
+        let service = self.registry.service(&self.name).unwrap();
+        findings(Evidence {
+            view: &service.view().unwrap(),
+            recent: &recent,
+            long: &self.last_minutes.windows(service, 1_000 * self.now),
+            is_settled: self.now > self.changed_at + LOAD_WINDOW.as_secs(),
+            raised: &self.raised,
+        })
+    }
+
+    fn update_alarms(&mut self) {
+        let findings = self.find(|evidence| evidence.findings());
+        let before = std::mem::take(&mut self.raised);
+
+        for finding in findings {
+            let (kind, group) = (finding.subject.kind(), finding.subject.group().cloned());
+            let known = before
+                .iter()
+                .find(|raised| raised.kind == kind && raised.group == group);
+            let age = known.map(|raised| raised.age + Duration::from_secs(PERIOD));
+            if age.is_none() {
+                self.pages
+                    .push((kind, format!("at {} s: {}", self.now, finding.message)));
+            }
+            self.raised.push(Raised {
+                kind,
+                group,
+                age: age.unwrap_or_default(),
+            });
+        }
+    }
+
+    fn make_calls(&mut self) {
+        let mut period = ServiceLoad::default();
+        for (name, release) in [("v1", self.v1), ("v2", self.v2)] {
+            let weight = self
+                .registry
+                .service(&self.name)
+                .unwrap()
+                .weight(&group(name));
+            let expected = self.calls_per_second * PERIOD as f64 * f64::from(weight) / 1e4;
+
+            for number in 0..INSTANCES {
+                let is_dead = release.has_dead_instance && number == 0;
+                let fails = if is_dead { 1.0 } else { release.fails };
+                let load = self.calls(expected / INSTANCES as f64, Release { fails, ..release });
+                add(&mut period, &group(name), &format!("{name}-{number}"), load);
+            }
+        }
+
+        let start_ms = 1_000 * self.now;
+        self.now += PERIOD;
+        let now_ms = 1_000 * self.now;
+        self.last_minutes.add("s", start_ms..now_ms, &period);
+        self.last_minutes.expire(now_ms);
+        self.last_minutes.follow_switches(&self.registry, now_ms);
+
+        self.recent.push_front(period);
+        self.recent
+            .truncate((LOAD_WINDOW.as_secs() / PERIOD) as usize);
+    }
+
+    /// The calls to one instance.
+    fn calls(&mut self, expected: f64, release: Release) -> Load {
+        let errors = self.poisson(expected * release.fails);
+        let client_errors = self.poisson(expected * release.client_errors);
+        let successes = self.poisson(expected * (1.0 - release.fails - release.client_errors));
+
+        let mut drawn = Latencies::default();
+        let draws = successes.min(DRAWS_MAX);
+        for _ in 0..draws {
+            let factor = 5_f64.powf(self.random.random_range(-1.0..1.0));
+            drawn.count(Duration::from_secs_f64(factor * release.latency_ms / 1e3));
+        }
+        let scale = |count: u32| (u64::from(count) * successes / draws.max(1)) as u32;
+        let counts: Vec<u32> = drawn.to_counts().into_iter().map(scale).collect();
+
+        Load {
+            calls: successes + errors + client_errors,
+            errors,
+            client_errors,
+            latencies: Latencies::from_counts(&counts).unwrap(),
+            ..Load::default()
+        }
+    }
+
+    /// Counts random arrivals. A large number is not random, because its spread does not matter.
+    fn poisson(&mut self, expected: f64) -> u64 {
+        if expected > 50.0 {
+            return expected as u64;
+        }
+        let mut time = 0.0;
+        let arrivals = (0..1_000).take_while(|_| {
+            time -= self.random.random::<f64>().ln();
+            time < expected
+        });
+        arrivals.count() as u64
+    }
+
+    fn register(&mut self, name: &str, number: u64) {
+        let instance = InstanceSpec {
+            id: format!("{name}-{number}").parse().unwrap(),
+            group: group(name),
+            address: format!("{name}-{number}.test:80").parse().unwrap(),
+            zone: Default::default(),
+            capacity: Default::default(),
+            metadata: Default::default(),
+            status: DeclaredStatus::Ready,
+            process_id: None,
+            first_lease: None,
+            tls_identity: None,
+            may_take_address: true,
+            registered_by: Default::default(),
+        };
+        self.apply(&Command::Register(Register {
+            service: self.name.clone(),
+            instance,
+            ttl: Default::default(),
+            at_ms: 0,
+            known_route: None,
+        }));
+    }
+
+    fn apply(&mut self, command: &Command) {
+        let index = self.registry.applied().index + 1;
+        let applied = self.registry.apply(Position { index, term: 1 }, command);
+        applied.outcome.unwrap();
+    }
+}
+
+fn group(name: &str) -> GroupName {
+    name.parse().unwrap()
+}
+
+fn add(service: &mut ServiceLoad, group: &GroupName, instance: &str, load: Load) {
+    if load.calls == 0 {
+        return;
+    }
+    let of_group = service.groups.entry(Some(group.clone())).or_default();
+    *of_group = of_group.merge(load);
+
+    let instances = service.instances.entry(group.clone()).or_default();
+    let of_instance = instances.entry(instance.parse().unwrap()).or_default();
+    *of_instance = of_instance.merge(load);
+}

@@ -1,0 +1,86 @@
+//! Finds the client errors and redirects that have taken the place of successful calls.
+//!
+//! Visitors cause most client errors. So these count against the service only while it has less
+//! than half of its usual successes.
+
+use prost::Message;
+use trimtab_load::rate::Fault;
+use trimtab_load::summary::Summary;
+use trimtab_load::table::Row;
+
+use crate::interval::Interval;
+use crate::settings::Settings;
+use crate::sides::Side;
+use crate::statistics::tally::Tally;
+use crate::step::{DECAY, LONG_WINDOW};
+
+/// Fewer successes can halve by chance. So a quiet service is judged by several intervals.
+const EXPECTED_MIN: f64 = 10.0;
+
+/// The `calls` of these tallies are the intervals that had a call.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Successes {
+    /// Those of the last minutes.
+    #[prost(message, required, tag = "1")]
+    usual: Tally,
+    #[prost(message, required, tag = "2")]
+    usual_client_errors: Tally,
+    /// Those of the last interval, or of as many as usually have [`EXPECTED_MIN`].
+    #[prost(message, required, tag = "3")]
+    recent: Tally,
+}
+
+impl Successes {
+    /// Takes these minutes as the usual ones.
+    pub(super) fn from_history(minutes: &[Summary], interval_seconds: u32) -> Self {
+        let all: Summary = minutes.iter().copied().sum();
+        let calls = all.failures.calls as f64;
+        if calls == 0.0 {
+            return Self::default();
+        }
+
+        // If calls arrive independently, this is their mean in an interval that has any.
+        let mean = calls / all.seconds * f64::from(interval_seconds);
+        let per_interval = mean / (1.0 - (-mean).exp());
+        let usual =
+            |count: f64| Tally::new(per_interval * count / calls, 1.0) * f64::from(LONG_WINDOW);
+
+        let client_errors = all.client_faults as f64;
+        Self {
+            usual: usual(calls - all.failures.faults as f64 - client_errors),
+            usual_client_errors: usual(client_errors),
+            recent: Tally::default(),
+        }
+    }
+
+    /// Adds an interval, and returns its client errors that count as failures.
+    pub(super) fn add(&mut self, interval: &Interval, settings: &Settings) -> f64 {
+        let (mut successes, mut client_errors) = (0.0, 0.0);
+        for sample in Side::BOTH.map(|side| &interval.sides[side]) {
+            let faults = |fault, counts_overload: bool| {
+                let is_left_out = |method: &str, row: &Row| {
+                    settings.ignores(method) || !counts_overload && row.status.is_overload()
+                };
+                sample.faults(fault, false, is_left_out).all.total
+            };
+            successes += sample.load.successes() as f64;
+            client_errors += faults(Fault::NoSuccess, true) - faults(Fault::Failure, false);
+        }
+
+        let usual = self.usual.mean().unwrap_or(0.0);
+        let memory = (1.0 - usual / EXPECTED_MIN).clamp(0.0, 1.0 - 1.0 / EXPECTED_MIN);
+        self.recent = self.recent * memory + Tally::new(successes, 1.0);
+        let have_halved = self.recent.mean() < Some(usual / 2.0);
+        let more = client_errors - self.usual_client_errors.mean().unwrap_or(0.0);
+
+        self.usual = self.usual * DECAY + Tally::new(successes, 1.0);
+        self.usual_client_errors =
+            self.usual_client_errors * DECAY + Tally::new(client_errors, 1.0);
+
+        if have_halved && !settings.is_ignored {
+            more.max(0.0)
+        } else {
+            0.0
+        }
+    }
+}
