@@ -7,8 +7,8 @@ use crate::error::{Error, Result};
 use crate::report::{TRIMTAB, TRIMTAB_TLS, number};
 use crate::results::Results;
 use crate::workloads::{
-    RATE, deploy, expiry, failover, herd, keepalive, learners, lookup, memory, pick, reconnect,
-    rollouts, watch,
+    RATE, deploy, expiry, failover, herd, keepalive, learners, long_windows, lookup, memory, pick,
+    reconnect, rollouts, watch,
 };
 
 /// A bound for Trimtab's median in a row of the results.
@@ -192,6 +192,10 @@ const BOUNDS: &[Bound] = &[
             rollouts::dependencies::ADDED_CPU,
         ],
         Below(Fixed(10.0)),
+    ),
+    bound(
+        ["long-windows", "1000 services", long_windows::ADDED_CPU],
+        Below(Fixed(5.0)),
     ),
     over_tls(["lookup", lookup::CASE, RATE], Above(Times(0.7, TRIMTAB))),
     over_tls(

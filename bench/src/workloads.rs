@@ -6,6 +6,7 @@ pub(crate) mod failover;
 pub(crate) mod herd;
 pub(crate) mod keepalive;
 pub(crate) mod learners;
+pub(crate) mod long_windows;
 pub(crate) mod lookup;
 pub(crate) mod memory;
 pub(crate) mod pick;
@@ -180,6 +181,13 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         description: "1,000 services each call 10 others: the CPU time of the leader of 3 replicas",
         backends: &["trimtab"],
         run: |trial| Box::pin(rollouts::dependencies::run(trial)),
+        ..DEFAULT
+    },
+    Workload {
+        name: "long-windows",
+        description: "the CPU time that the long windows of alarms add for 1,000 services",
+        backends: &["trimtab"],
+        run: |trial| Box::pin(long_windows::run(trial)),
         ..DEFAULT
     },
 ];

@@ -110,7 +110,7 @@ fn median(mut times: Vec<f64>) -> f64 {
 }
 
 /// The CPU time of this thread. It does not include other work on the machine.
-fn thread_cpu() -> Duration {
+pub(super) fn thread_cpu() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or(0))

@@ -1,0 +1,188 @@
+//! Measures the CPU time that the long windows of alarms add in each replica. It runs the code of a
+//! replica in this process, because a real one cannot run without them, and needs 10 minutes to
+//! fill them.
+
+use std::hint::black_box;
+use std::time::Duration;
+
+use trimtab_load::findings::Evidence;
+use trimtab_load::last_minutes::{LastMinutes, LongWindows};
+use trimtab_load::load::Load;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_registry::command::{Change, Command, Register, ServiceShift, Shift, Target};
+use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
+use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::revision::Position;
+use trimtab_registry::route::Weights;
+use trimtab_registry::state::Registry;
+
+use super::Trial;
+use super::pick::thread_cpu;
+use crate::error::{Error, Result};
+use crate::fixtures::service_name;
+
+pub(crate) const ADDED_CPU: &str = "CPU of the long windows, % of a core";
+
+/// A replica records the calls and evaluates all alarms about this often.
+const PERIOD_MS: u64 = 5_000;
+
+/// The first periods fill the longest window, and the later ones are measured.
+const FILLING_PERIODS: u64 = 120;
+const MEASURED_PERIODS: u64 = 24;
+
+const GROUPS: [&str; 2] = ["v1", "v2"];
+const PER_GROUP: u64 = 10;
+const CALLS_PER_INSTANCE: u64 = 100;
+
+type Setup<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
+    let services = trial.profile.rollouts;
+    let measured = tokio::task::spawn_blocking(move || measure(services)).await;
+    let added = measured
+        .map_err(Error::other("measuring the long windows"))?
+        .map_err(Error::other("preparing the services"))?;
+
+    let percent = 100.0 * added.as_secs_f64() * 1e3 / (MEASURED_PERIODS * PERIOD_MS) as f64;
+    trial.record(&format!("{services} services"), ADDED_CPU, percent);
+    Ok(())
+}
+
+/// The CPU time with the long windows, without the time that the last 10 seconds alone need.
+fn measure(services: usize) -> Setup<Duration> {
+    let mut registry = Registry::new();
+    for number in 0..services {
+        add_service(
+            &mut registry,
+            &service_name("long-windows", number).parse()?,
+        )?;
+    }
+    let calls = calls_of_period()?;
+
+    let mut last_minutes = LastMinutes::default();
+    let mut added = Duration::ZERO;
+    for period in 1..=FILLING_PERIODS + MEASURED_PERIODS {
+        let now_ms = period * PERIOD_MS;
+        let began = thread_cpu();
+        last_minutes.expire(now_ms);
+        for service in registry.services() {
+            last_minutes.add(service.name().as_str(), now_ms - PERIOD_MS..now_ms, &calls);
+        }
+        last_minutes.follow_switches(&registry, now_ms);
+        if period <= FILLING_PERIODS {
+            continue;
+        }
+
+        evaluate(&registry, &calls, Some(&last_minutes), now_ms);
+        let with = thread_cpu().saturating_sub(began);
+
+        let began = thread_cpu();
+        evaluate(&registry, &calls, None, now_ms);
+        let without = thread_cpu().saturating_sub(began);
+        added += with.saturating_sub(without);
+    }
+    Ok(added)
+}
+
+fn evaluate(
+    registry: &Registry,
+    recent: &ServiceLoad,
+    last_minutes: Option<&LastMinutes>,
+    now_ms: u64,
+) {
+    for service in registry.services() {
+        let Some(view) = service.view() else { continue };
+        let long =
+            last_minutes.map_or_else(LongWindows::default, |calls| calls.windows(service, now_ms));
+        let evidence = Evidence {
+            view: &view,
+            recent,
+            long: &long,
+            is_settled: true,
+            raised: &[],
+        };
+        black_box(evidence.findings());
+    }
+}
+
+/// Each instance fails 2% of its calls. That raises no alarm, but it is enough for the windows to
+/// look at each instance, which is most of their work.
+fn calls_of_period() -> Setup<ServiceLoad> {
+    let mut load = Load {
+        calls: CALLS_PER_INSTANCE,
+        errors: CALLS_PER_INSTANCE / 50,
+        ..Load::default()
+    };
+    for millis in 0..load.successes() {
+        load.latencies.count(Duration::from_millis(5 + millis));
+    }
+
+    let mut calls = ServiceLoad::default();
+    for name in GROUPS {
+        let group: GroupName = name.parse()?;
+        for number in 0..PER_GROUP {
+            let instances = calls.instances.entry(group.clone()).or_default();
+            instances.insert(instance_id(name, number)?, load);
+
+            let sum = calls.groups.entry(Some(group.clone())).or_default();
+            *sum = sum.merge(load);
+        }
+    }
+    Ok(calls)
+}
+
+fn instance_id(group: &str, number: u64) -> Setup<InstanceId> {
+    Ok(format!("{group}-5d8f7c9b64-{number:05}").parse()?)
+}
+
+/// Registers two groups, and gives each half of the calls.
+fn add_service(registry: &mut Registry, service: &ServiceName) -> Setup<()> {
+    let mut weights = Vec::new();
+    for name in GROUPS {
+        let group: GroupName = name.parse()?;
+        for number in 0..PER_GROUP {
+            let instance = InstanceSpec {
+                id: instance_id(name, number)?,
+                group: group.clone(),
+                address: format!("{service}-{name}-{number}.test:80").parse()?,
+                zone: Default::default(),
+                capacity: Default::default(),
+                metadata: Default::default(),
+                status: DeclaredStatus::Ready,
+                process_id: None,
+                first_lease: None,
+                tls_identity: None,
+                may_take_address: true,
+                registered_by: Default::default(),
+            };
+            let register = Register {
+                service: service.clone(),
+                instance,
+                ttl: Default::default(),
+                at_ms: 0,
+                known_route: None,
+            };
+            apply(registry, &Command::Register(register))?;
+        }
+        weights.push((group, 5_000));
+    }
+
+    let shifts = vec![ServiceShift {
+        service: service.clone(),
+        target: Target::Weights(Weights::new(weights)?),
+        expected: None,
+        min_ready: None,
+        policy: None,
+        rules: None,
+    }];
+    let change = Change::default();
+    apply(registry, &Command::Shift(Shift { shifts, change }))
+}
+
+fn apply(registry: &mut Registry, command: &Command) -> Setup<()> {
+    let index = registry.applied().index + 1;
+    registry
+        .apply(Position { index, term: 1 }, command)
+        .outcome?;
+    Ok(())
+}
