@@ -73,7 +73,7 @@ pub(crate) struct TeardownArgs {
     #[arg(long, value_parser = positive_duration, value_name = "DURATION")]
     end_streams_after: Option<Duration>,
 
-    /// Tear it down although the release that has replaced it has an alarm about its calls
+    /// Tear it down although the release that has replaced it has an alarm, or has failed a bake
     #[arg(long)]
     ignore_alarms: bool,
 

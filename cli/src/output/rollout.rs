@@ -64,6 +64,9 @@ pub(crate) fn state(rollout: &Rollout) -> String {
     let took = format_seconds(took.unwrap_or_default());
     match rollout.state() {
         RolloutState::Starting => "waits for its first step".to_owned(),
+        RolloutState::Progressing if is_bake(rollout) && !rollout.message.is_empty() => {
+            format!("bakes {at}, and has NOT PASSED yet")
+        }
         RolloutState::Progressing if is_bake(rollout) => match time_left(rollout) {
             Duration::ZERO => format!("bakes {at}"),
             left => format!("bakes {at} for {} more", format_seconds(left)),

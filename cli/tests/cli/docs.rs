@@ -167,6 +167,8 @@ fn commands(line: &str) -> Vec<String> {
     if line.starts_with("cargo ") || line.starts_with("helm ") {
         return Vec::new();
     }
+    // A script passes further flags in this way.
+    let line = line.replace(" \"$@\"", "");
     let line: Vec<&str> = line.split(['\'', '"']).step_by(2).collect();
     let line = format!(" {}", line.join("$"));
     let line = line.split(" #").next().unwrap_or_default();

@@ -104,10 +104,10 @@ impl Evidence<'_> {
         let mut findings = self.look_back(&Scope::in_use(self.view, self.recent));
         findings.sort_by_key(|finding| finding.subject.kind());
 
-        // The advice is left to the finding that explains the failures.
+        // If one instance explains the failures, a drain is the advice, and not a rollback.
         let is_explained = findings
             .iter()
-            .any(|finding| finding.subject.kind() < Kind::ServiceFails);
+            .any(|finding| finding.subject.kind() == Kind::InstanceFails);
         for finding in &mut findings {
             if is_explained && finding.subject == Subject::Service {
                 finding.suspect = None;

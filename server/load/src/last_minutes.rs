@@ -53,10 +53,11 @@ pub(crate) struct Window {
     pub(crate) load: ServiceLoad,
 }
 
-/// The calls of the replaced releases in the 10 minutes before a switch.
+/// The calls of the replaced releases in the 10 minutes before a switch. If a plan has accepted
+/// that the new release differs from them, these are its own calls.
 #[derive(Clone, Debug)]
 pub(crate) struct BeforeSwitch {
-    /// The one that had most weight.
+    /// The one of them that had most weight.
     pub(crate) group: GroupName,
     pub(crate) load: Load,
     /// The calls to all releases in each second.
@@ -113,17 +114,16 @@ impl LastMinutes {
     pub fn follow_switches(&mut self, registry: &Registry, now_ms: u64) {
         let mut known = std::mem::take(&mut self.before_switches);
         for service in registry.services() {
-            let Some(switch) = watched_switch(registry, service, now_ms) else {
+            let Some(switch) = watched_switch(service, now_ms) else {
                 continue;
             };
 
             let name = service.name().as_str();
             let before = match known.remove(name) {
                 Some((revision, before)) if revision == switch.revision => Some(before),
-                _ => self
-                    .slices
-                    .get(name)
-                    .and_then(|slices| BeforeSwitch::new(slices, switch)),
+                _ => self.slices.get(name).and_then(|slices| {
+                    BeforeSwitch::new(slices, switch, has_own_thresholds(registry, switch))
+                }),
             };
             if let Some(before) = before {
                 self.before_switches
@@ -159,13 +159,8 @@ impl LastMinutes {
     }
 }
 
-/// The change of the last hour that gave all calls to a newer release. A rollout with its own
-/// thresholds was told to accept a difference, so its switch is not watched.
-fn watched_switch<'a>(
-    registry: &Registry,
-    service: &'a Service,
-    now_ms: u64,
-) -> Option<&'a RouteChange> {
+/// The change of the last hour that gave all calls to a newer release.
+fn watched_switch(service: &Service, now_ms: u64) -> Option<&RouteChange> {
     let change = service.last_change_of_weights()?;
     let group = change.after.weights.only()?;
     if now_ms.saturating_sub(change.at_ms) > WATCHED_MS {
@@ -174,19 +169,17 @@ fn watched_switch<'a>(
 
     let mut replaced = change.before.as_ref()?.weights.iter();
     let is_return = replaced.any(|(other, _)| service.is_older(group, other));
-    let is_intended = registry
-        .rollouts()
-        .with_bakes(service.name())
-        .next()
-        .is_some_and(|rollout| {
-            let has_own_thresholds =
-                !rollout.plan.thresholds.is_empty() || !rollout.plan.ignore.is_empty();
-            has_own_thresholds
-                && rollout
-                    .canary(service.name())
-                    .is_some_and(|canary| canary.group == *group)
-        });
-    (!is_return && !is_intended).then_some(change)
+    (!is_return).then_some(change)
+}
+
+/// Whether the release of a switch was judged by a plan that may have accepted a difference.
+fn has_own_thresholds(registry: &Registry, switch: &RouteChange) -> bool {
+    let Some(rollout) = registry.rollouts().with_bakes(&switch.service).next() else {
+        return false;
+    };
+    let judged = rollout.canary(&switch.service).map(|canary| &canary.group);
+    let is_default = rollout.plan.thresholds.is_empty() && rollout.plan.ignore.is_empty();
+    judged == switch.after.weights.only() && !is_default
 }
 
 /// Sums up the newest `count` slices, for each length of a window.
@@ -269,15 +262,15 @@ impl LongWindows {
 // === impl BeforeSwitch ===
 
 impl BeforeSwitch {
-    fn new(slices: &VecDeque<Slice>, switch: &RouteChange) -> Option<Self> {
+    fn new(slices: &VecDeque<Slice>, switch: &RouteChange, is_accepted: bool) -> Option<Self> {
         let new = switch.after.weights.only()?;
-        let replaced = switch
+        let compared = switch
             .before
             .as_ref()?
             .weights
             .iter()
-            .filter(|(group, _)| *group != new);
-        let (group, _) = replaced.max_by_key(|(_, weight)| *weight)?;
+            .filter(|(group, _)| (*group == new) == is_accepted);
+        let (group, _) = compared.max_by_key(|(_, weight)| *weight)?;
 
         let before = slices
             .iter()
@@ -292,10 +285,10 @@ impl BeforeSwitch {
         let loads = before.flat_map(|slice| &slice.groups);
         let calls: f64 = loads.clone().map(|(_, load)| load.calls as f64).sum();
 
-        let old = loads.filter(|(called, _)| called.as_ref() != Some(new));
+        let usual = loads.filter(|(called, _)| (called.as_ref() == Some(new)) == is_accepted);
         Some(Self {
             group: group.clone(),
-            load: old.map(|(_, load)| load).sum(),
+            load: usual.map(|(_, load)| load).sum(),
             rate: 1e3 * calls / time_ms.max(1) as f64,
         })
     }

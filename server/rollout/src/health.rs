@@ -9,7 +9,7 @@ mod control;
 mod successes;
 
 use prost::Message;
-use trimtab_load::rate::{Fault, LATENCY_ALARM, clearly_exceeds};
+use trimtab_load::rate::{FAILED_MIN, Fault, LATENCY_ALARM, clearly_exceeds};
 use trimtab_load::summary::Summary;
 use trimtab_load::table::Row;
 use trimtab_load::threshold::Threshold;
@@ -208,6 +208,9 @@ impl Health {
     /// The answer of the signal `service`.
     pub(crate) fn assess(&self, context: &Context<'_>) -> Assessment {
         if self.state.baseline.failed.is_none() {
+            if let Some(message) = self.describe_outage(context) {
+                return Assessment::new(Classification::ServiceWorse, message);
+            }
             let before = if context.rollout.is_bake() {
                 format!(
                     "{} got weight. The registry keeps the calls of one hour",
@@ -217,8 +220,8 @@ impl Health {
                 "the bake".to_owned()
             };
             let message = format!(
-                "there is no baseline, because the control did not have {CALLS_MIN} calls over {} \
-                 before {before}",
+                "there is no baseline, because the control did not have {CALLS_MIN} calls, spread over \
+                 at least {}, before {before}",
                 describe_time(&context.rollout.plan, SETTLING)
             );
             return Assessment::new(Classification::NotJudged, message);
@@ -260,6 +263,31 @@ impl Health {
             is_beyond(minute[*side]) && other.failures.calls > 0.0 && !is_beyond(other)
         })?;
         self.quarters(side).all(is_beyond).then_some(side)
+    }
+
+    /// Describes a service that has failed most of its calls for a minute, in a bake that has no
+    /// control. That is too much for any baseline, so the bake must not pass without one.
+    fn describe_outage(&self, context: &Context<'_>) -> Option<String> {
+        if !context.rollout.plan.judges_only_service() || self.settings.failures.is_ignored {
+            return None;
+        }
+
+        let failures = self.last(SETTLING).failures;
+        let fails_most = |failures: Tally| failures.total > failures.calls / 2.0;
+        let is_outage = failures.total >= FAILED_MIN as f64
+            && fails_most(failures)
+            && context.elapsed >= MINUTE
+            && fails_most(self.last(MINUTE).failures);
+        is_outage.then(|| {
+            format!(
+                "with {} at {}%, {:.0} of the last {:.0} calls to {} failed",
+                context.canary.group,
+                rejection::percent(context.step.share),
+                failures.total,
+                failures.calls,
+                context.canary.service,
+            )
+        })
     }
 
     /// How a bake classifies a latency beyond its threshold. A rollout steps back for it and tries

@@ -79,12 +79,20 @@ impl Operations {
         let command = convert::rollback(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
         let before = self.cluster.raft.registry();
+        // A rollback must not wait for other replicas, so it uses a status that is some seconds old.
+        let status = self.monitor.last_status();
         match self
             .decide_for(&client, Command::Rollback(command), dry_run)
             .await?
         {
             Outcome::RolledBack(mut outcome) => {
-                let warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
+                let mut warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
+                if warnings.is_empty()
+                    && let Some(status) = status
+                {
+                    warnings =
+                        error_rate_guard::failing_targets(&status.services, &outcome.changes);
+                }
                 outcome.warnings.extend(warnings);
                 let (revision, changes) = routed(&outcome);
                 Ok(RollbackResponse {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use trimtab_load::findings::{Evidence, Finding, Kind};
+use trimtab_proto::v1::{AlarmKind, DescribeResponse};
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::service::Service;
@@ -101,6 +102,29 @@ pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) ->
         (!problem.is_empty()).then(|| format!("this may do harm, because {problem}"))
     });
     warnings.collect()
+}
+
+/// Warns if a change gives calls to a release that has an alarm about its failures.
+pub(crate) fn failing_targets(
+    services: &[DescribeResponse],
+    changes: &[Arc<RouteChange>],
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for change in changes {
+        let status = services
+            .iter()
+            .find(|status| status.service == change.service.as_str());
+        for alarm in status.iter().flat_map(|status| &status.alarms) {
+            let gains = alarm
+                .group
+                .parse()
+                .is_ok_and(|group| gain(change, &group) > 0);
+            if gains && alarm.kind() == AlarmKind::ReleaseFails {
+                warnings.push(format!("this may do harm, because {}", alarm.message));
+            }
+        }
+    }
+    warnings
 }
 
 fn gain(change: &RouteChange, group: &GroupName) -> i64 {

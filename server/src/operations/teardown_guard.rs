@@ -91,7 +91,7 @@ impl TeardownCheck<'_> {
             && age < self.quiet
         {
             return Err(InUse::ForNow(format!(
-                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Use --wait, or a shorter --quiet",
+                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Wait for that, or use a shorter --quiet",
                 age.as_secs_f64(),
                 self.quiet.as_secs_f64(),
             )));

@@ -1,14 +1,17 @@
 //! Refuses the teardown of a release that an operator may soon need for a rollback.
 
 use tonic::Status;
-use trimtab_proto::v1::{AlarmKind, DescribeRequest};
+use trimtab_proto::v1::{Alarm, AlarmKind, DescribeRequest};
 use trimtab_registry::command::Teardown;
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::rollout::{Rollout, State};
 
 use crate::errors::unless_overruled;
 use crate::operations::Operations;
 
 impl Operations {
-    /// Refuses while a release that has replaced the group has an alarm about its calls.
+    /// Refuses while a release that has replaced the group has an alarm about its calls, or has
+    /// failed its last bake.
     pub(super) async fn check_way_back(&self, teardown: &Teardown) -> Result<(), Status> {
         let Teardown { service, group, .. } = teardown;
         let registry = self.cluster.raft.registry();
@@ -22,26 +25,41 @@ impl Operations {
             return Ok(());
         };
 
+        let newest = registry.rollouts().with_bakes(service).next();
+        let problem = match newest.filter(|bake| has_failed(bake, service, successor)) {
+            Some(bake) => format!("its last bake has failed: {}", bake.finding.message),
+            None => match self.alarm_about(service, successor).await? {
+                Some(alarm) => format!("service {service} has an alarm: {}", alarm.message),
+                None => return Ok(()),
+            },
+        };
+
+        let message = format!(
+            "a rollback of {successor} would return to {group}, and {problem}. To take {successor} \
+             back: trimtab rollback {service} {successor}"
+        );
+        Err(unless_overruled("ignore_alarms", message))
+    }
+
+    async fn alarm_about(
+        &self,
+        service: &ServiceName,
+        group: &GroupName,
+    ) -> Result<Option<Alarm>, Status> {
         let request = DescribeRequest {
             service: service.to_string(),
         };
         let status = self.monitor.describe(request).await?;
-        let alarm = status.alarms.iter().find(|alarm| match alarm.kind() {
-            AlarmKind::CallsFail => true,
-            AlarmKind::ReleaseFails | AlarmKind::ReleaseSlow => alarm.group == successor.as_str(),
-            _ => false,
-        });
 
-        match alarm {
-            Some(alarm) => Err(unless_overruled(
-                "ignore_alarms",
-                format!(
-                    "a rollback of {successor} would return to {group}, and service {service} has an \
-                     alarm: {}. To take {successor} back: trimtab rollback {service} {successor}",
-                    alarm.message
-                ),
-            )),
-            None => Ok(()),
-        }
+        Ok(status.alarms.into_iter().find(|alarm| match alarm.kind() {
+            AlarmKind::CallsFail => true,
+            AlarmKind::ReleaseFails | AlarmKind::ReleaseSlow => alarm.group == group.as_str(),
+            _ => false,
+        }))
     }
+}
+
+fn has_failed(bake: &Rollout, service: &ServiceName, group: &GroupName) -> bool {
+    let canary = bake.canary(service);
+    bake.state == State::Failed && canary.is_some_and(|canary| canary.group == *group)
 }

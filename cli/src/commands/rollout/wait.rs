@@ -215,9 +215,10 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
         RolloutState::TakenOver => (ExitCode::RolledBack, "not shipped"),
         RolloutState::Passed => return printed,
         RolloutState::Failed => (ExitCode::Worse, "worse"),
-        RolloutState::Inconclusive if rollout.cause() == RolloutCause::ControlWorse => {
-            (ExitCode::ControlWorse, "the old release is worse")
-        }
+        RolloutState::Inconclusive if rollout.cause() == RolloutCause::ControlWorse => (
+            ExitCode::ControlWorse,
+            "do not roll back, because the old release is worse",
+        ),
         RolloutState::Inconclusive => (ExitCode::Inconclusive, "no verdict"),
         _ => (ExitCode::Held, "not finished"),
     };

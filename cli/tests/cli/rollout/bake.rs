@@ -1,6 +1,7 @@
 //! `trimtab bake` tells its answers apart by exit codes, and never moves calls.
 
 use serde_json::json;
+use trimtab_tests::eventually::wait_until;
 
 use super::caller::{Caller, Faults};
 use super::{CHANGED, CONTROL_WORSE, INCONCLUSIVE, Releases, WORSE, assert_says, only};
@@ -47,6 +48,41 @@ fn failing_old_release_has_its_own_exit_code() {
     let shown = bake_with(faults, CONTROL_WORSE);
     assert_says(&shown, &["A rollback may do harm"]);
     assert!(!shown.contains("trimtab rollback"), "{shown}");
+}
+
+#[test]
+fn rollback_to_a_failing_release_warns() {
+    let releases = Releases::of(CATALOG);
+    releases.expect(0, "canary catalog v2 --share 20%");
+    let faults = Faults {
+        control_failed_percent: 30,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+
+    wait_until("the warning", || {
+        let planned = releases.expect(0, "rollback catalog v2 --dry-run");
+        planned
+            .stderr
+            .contains("this may do harm, because v1 fails")
+            .then_some(())
+    });
+}
+
+#[test]
+fn failed_bake_keeps_the_way_back_without_an_alarm() {
+    let releases = Releases::of(CATALOG);
+    releases.expect(0, "canary catalog v2 --share 20%");
+    let faults = Faults {
+        failed_percent: 1,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+    releases.expect(WORSE, "bake catalog v2 --for 30s");
+
+    releases.expect(0, "switch catalog v2 --force");
+    let refused = releases.expect(5, "teardown catalog v1 --dry-run");
+    assert_says(&refused.stderr, &["its last bake has failed"]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use trimtab_tests::eventually::wait_at_most;
 use trimtab_tests::process::{Process, log_file, user_command};
 use trimtab_tests::registry::Registry;
 
-use super::{WORSE, assert_says, only, words};
+use super::{Releases, WORSE, assert_says, only, words};
 use crate::process::{TRIMTAB, start_registry};
 
 const GUIDE: &str = include_str!("../../../../docs/guides/script.md");
@@ -117,6 +117,17 @@ fn healthy_release_ships_and_the_old_one_is_torn_down() {
         let mut instances = view["instances"].as_array().unwrap().iter();
         instances.all(|instance| instance["group"] == "v2")
     });
+}
+
+#[test]
+fn script_takes_nothing_back_if_its_canary_is_refused() {
+    let releases = Releases::of(&["catalog"]);
+    releases.expect(0, "switch catalog v2");
+
+    let directory = tempfile::tempdir().unwrap();
+    let mut script = start_script(&releases.registry, directory.path());
+    assert_eq!(script.wait().code(), Some(5));
+    assert_eq!(releases.weights("catalog"), only("v2"));
 }
 
 #[test]

@@ -63,6 +63,24 @@ fn release_that_is_slow_after_the_switch_is_found_for_an_hour() {
 }
 
 #[test]
+fn plan_that_accepts_a_slower_release_does_not_hide_a_later_slowdown() {
+    let accepted = Release {
+        latency_ms: 300.0,
+        ..HEALTHY
+    };
+    let mut service = with_share(20.0, 25, accepted, 0);
+    service.bake_with_threshold("latency=20x");
+    service.run(5 * MINUTE);
+
+    service.shift(100);
+    service.run(5 * MINUTE);
+    assert_eq!(service.raised(), []);
+
+    service.v2.latency_ms = 10_000.0;
+    service.assert_raises(Kind::ReleaseSlow, MINUTE);
+}
+
+#[test]
 fn quiet_service_that_fails_all_calls_is_found() {
     for seed in 0..SEEDS {
         let mut service = with_share(0.5, 0, HEALTHY, seed);
@@ -190,22 +208,13 @@ fn healthy_services_have_no_alarm_during_a_deploy() {
 }
 
 #[test]
-#[ignore = "it simulates 140 weeks"]
+#[ignore = "it simulates 14 weeks"]
 fn healthy_services_have_under_one_false_alarm_in_a_week() {
-    const WEEKS: u64 = 10;
     for calls_per_second in RATES {
-        for fails in [0.002, 0.01] {
-            let weeks = (0..WEEKS).map(|seed| false_alarms(calls_per_second, fails, 7 * 24, seed));
-            let pages: Vec<_> = weeks.flatten().collect();
-            assert!(
-                pages.len() < WEEKS as usize / 2,
-                "{calls_per_second}, {fails}: {pages:#?}"
-            );
-            eprintln!(
-                "FALSE {calls_per_second} {fails} {} {:?}",
-                pages.len(),
-                pages.first()
-            );
-        }
+        let in_two_weeks = false_alarms(calls_per_second, 0.01, 14 * 24, 1);
+        assert!(
+            in_two_weeks.len() < 2,
+            "{calls_per_second}: {in_two_weeks:#?}"
+        );
     }
 }

@@ -10,10 +10,13 @@ use trimtab_load::last_minutes::LastMinutes;
 use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::latency::Latencies;
-use trimtab_registry::command::{Change, Command, Register, ServiceShift, Shift, Target};
+use trimtab_registry::command::{
+    Change, Command, NewCanary, Register, ServiceShift, Shift, StartRollout, Target,
+};
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::revision::Position;
+use trimtab_registry::rollout::Plan;
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 
@@ -108,6 +111,25 @@ impl Service {
                 at_ms: 1_000 * self.now,
                 ..Change::default()
             },
+        }));
+    }
+
+    /// Starts a bake of v2 that has no judge, so it never gets a verdict.
+    pub(crate) fn bake_with_threshold(&mut self, threshold: &str) {
+        let canary = NewCanary {
+            service: self.name.clone(),
+            group: group("v2"),
+        };
+        let plan = Plan {
+            keeps_weights: true,
+            thresholds: vec![threshold.to_owned()],
+            ..Plan::default()
+        };
+        self.apply(&Command::StartRollout(StartRollout {
+            canaries: vec![canary],
+            plan,
+            replace: false,
+            change: Change::default(),
         }));
     }
 

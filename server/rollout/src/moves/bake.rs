@@ -10,7 +10,12 @@ const WAITED_MAX: u32 = 2 * WAIT_MAX;
 
 pub(super) fn decide(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     let plan = &situation.rollout.plan;
+    let needs_baseline = plan.judges_only_service() && plan.if_no_data == IfNoData::Hold;
+    let missing_baseline = situation.unjudged_service.filter(|_| needs_baseline);
+
     let is_over = match action {
+        // Without a baseline the bake cannot pass. It needs a minute to see if the control fails.
+        Action::Run | Action::Wait(_) if missing_baseline.is_some() => situation.has_seen_a_minute,
         Action::Run => false,
         Action::Wait(limit) => situation.past.waited_intervals > limit.min(WAITED_MAX),
         _ => true,
@@ -25,20 +30,18 @@ pub(super) fn decide(situation: &Situation<'_>, (action, finding): Decided) -> D
         return (Action::EndBake(Move::GiveUp), finding);
     }
 
-    if let Some(reason) = situation.unjudged_service
-        && plan.judges_only_service()
-        && plan.if_no_data == IfNoData::Hold
-    {
-        let message = format!("above 50%, only the whole service can be judged, but {reason}");
-        let finding = Finding::new(Cause::Analysis, message);
-        return (Action::EndBake(Move::GiveUp), finding);
+    if !is_over {
+        return (action, finding);
     }
 
-    let verdict = match action {
-        _ if !is_over => return (action, finding),
-        Action::Advance => Move::Pass,
-        Action::RollBack | Action::StepBack => Move::Fail,
-        _ => Move::GiveUp,
+    let (verdict, finding) = match (action, missing_baseline) {
+        (Action::RollBack | Action::StepBack, _) => (Move::Fail, finding),
+        (_, Some(reason)) => {
+            let message = format!("above 50%, only the whole service can be judged, but {reason}");
+            (Move::GiveUp, Finding::new(Cause::Analysis, message))
+        }
+        (Action::Advance, None) => (Move::Pass, finding),
+        (_, None) => (Move::GiveUp, finding),
     };
     (Action::EndBake(verdict), finding)
 }

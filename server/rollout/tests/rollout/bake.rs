@@ -1,7 +1,7 @@
 //! A bake has the verdict of a rollout, and keeps the weights.
 
 use trimtab_registry::command::Target;
-use trimtab_registry::rollout::{Plan, State};
+use trimtab_registry::rollout::{IfNoData, Plan, State};
 use trimtab_registry::route::Weights;
 
 use crate::world::{HEALTHY, Release, World, failing, taking};
@@ -117,12 +117,42 @@ fn failing_old_release_is_no_verdict_against_the_new_one() {
 }
 
 #[test]
+fn failing_old_release_is_found_also_without_a_baseline() {
+    let mut world = with_canary(60, HEALTHY);
+    world.record(3_700);
+    world.control = failing(1.0);
+
+    assert_eq!(bake(&mut world).0, State::Inconclusive);
+    world.assert_says("A rollback may do harm");
+}
+
+#[test]
 fn bake_without_a_baseline_does_not_pass() {
     let mut world = with_canary(100, HEALTHY);
     world.record(3_700);
 
     assert_eq!(bake(&mut world).0, State::Inconclusive);
     world.assert_says("only the whole service can be judged");
+}
+
+#[test]
+fn release_that_fails_most_calls_is_worse_without_a_baseline() {
+    let mut world = with_canary(100, HEALTHY);
+    world.record(3_700);
+    world.canary = failing(0.9);
+    world.log.start(Plan {
+        keeps_weights: true,
+        if_no_data: IfNoData::Continue,
+        ..Plan::default()
+    });
+
+    world.answer();
+    assert_eq!(
+        world.log.rollout().state,
+        State::Failed,
+        "{}",
+        world.message()
+    );
 }
 
 #[test]

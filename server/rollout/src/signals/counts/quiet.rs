@@ -76,7 +76,8 @@ pub(in crate::signals) fn too_few_calls(context: &Context<'_>, calls: f64) -> Op
     let later_calls = context.calls_after_cold_failure;
     if context.cold_failures > 0 && (later_calls as f64) < CALLS_MIN {
         let message = format!(
-            "{name} has had {later_calls} calls since a new instance last failed, and the bake needs {CALLS_MIN}"
+            "new instances of {name} have failed {} calls. The bake needs {CALLS_MIN} calls after the last of these, and has {later_calls}",
+            context.cold_failures
         );
         return Some(Assessment::new(Classification::Inconclusive, message));
     }
