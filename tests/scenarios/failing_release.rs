@@ -93,8 +93,7 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
         let refused = switch("worse", options).await.expect_err("it fails more");
         let words = refused.to_string();
         assert!(matches!(refused, Error::Refused(_)), "{words}");
-        let numbers =
-            "group v2 of service worse fails 30.0% of its 600 calls, and group v1 0.0% of 600";
+        let numbers = "in service worse, v2 fails 30.0% of its 600 calls, v1 0.0%";
         assert!(words.contains(numbers), "{words}");
     }
     for service in ["alike", "repair"] {

@@ -42,7 +42,8 @@ pub struct LastMinutes {
 pub struct LongWindows {
     pub(crate) all: Vec<Window>,
     /// The same without the time before the last change of the weights, or before the last gap in
-    /// the calls of a release. Only in them can releases be compared. `None`: there is no such time.
+    /// the calls of a release. Only in them can releases be compared. `None`: there is no such
+    /// time.
     pub(crate) since_change: Option<Vec<Window>>,
     pub(crate) before_switch: Option<BeforeSwitch>,
 }

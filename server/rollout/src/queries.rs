@@ -131,7 +131,8 @@ impl Query {
         self.must_not_fall
     }
 
-    /// The PromQL for one release. Names have only `[A-Za-z0-9._-]`, so they cannot end a string of PromQL.
+    /// The PromQL for one release. Names have only `[A-Za-z0-9._-]`, so they cannot end a string of
+    /// PromQL.
     pub fn fill_in(&self, service: &str, group: &str) -> String {
         let window = format!("{}s", self.window_seconds);
         let text = self.template.replace(SERVICE, service);

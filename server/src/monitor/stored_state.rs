@@ -40,8 +40,8 @@ pub(crate) struct StoredState {
     pub(crate) reported_route: Option<Route>,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
-    /// The newest rollout or bake, unless the route has changed since it ended. Its values are those of
-    /// the last checkpoint.
+    /// The newest rollout or bake, unless the route has changed since it ended. Its values are
+    /// those of the last checkpoint.
     pub(crate) rollout: Option<Rollout>,
     /// The alarms of the live rollout. `None` without one.
     pub(crate) rollout_alarms: Option<Vec<Alarm>>,

@@ -79,7 +79,8 @@ impl Operations {
         let command = convert::rollback(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
         let before = self.cluster.raft.registry();
-        // A rollback must not wait for other replicas, so it uses a status that is some seconds old.
+        // A rollback must not wait for other replicas, so it uses a status that is some seconds
+        // old.
         let status = self.monitor.last_status();
         match self
             .decide_for(&client, Command::Rollback(command), dry_run)

@@ -96,7 +96,8 @@ pub(super) async fn for_started(
     }
 }
 
-/// Follows a rollout, and prints how it ended. Succeeds only if it is shipped, or a bake has passed.
+/// Follows a rollout, and prints how it ended. Succeeds only if it is shipped, or a bake has
+/// passed.
 async fn for_answer(
     context: &Context,
     key: RolloutKey,

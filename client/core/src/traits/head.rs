@@ -4,8 +4,8 @@ use http::header::{CONTENT_TYPE, HeaderMap, SET_COOKIE};
 
 use super::{Traits, identifier};
 
-/// These describe the connection, the server, a cache or the kind of compression. A healthy release can
-/// change any of that.
+/// These describe the connection, the server, a cache or the kind of compression. A healthy release
+/// can change any of that.
 const LEFT_OUT: [&str; 14] = [
     "accept-ranges",
     "age",

@@ -144,8 +144,9 @@ impl Calls<'_> {
         findings.collect()
     }
 
-    /// A release whose successes have halved since the switch to it. A scanner that asks for missing
-    /// pages lowers their part too, so their number in each second must have halved as well.
+    /// A release whose successes have halved since the switch to it. A scanner that asks for
+    /// missing pages lowers their part too, so their number in each second must have halved as
+    /// well.
     fn fewer_successes(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let before = self.before_switch_to(group)?;
         let (now, usual) = (client_faults(load), client_faults(&before.load));

@@ -1,7 +1,7 @@
 //! A rollout: it moves the calls of services to new groups in steps.
 //!
-//! `trimtab bake` starts a rollout of one step that never moves, and ends with a verdict. It owns no
-//! weights, so it refuses no other change.
+//! `trimtab bake` starts a rollout of one step that never moves, and ends with a verdict. It owns
+//! no weights, so it refuses no other change.
 
 mod notification;
 mod plan;

@@ -30,7 +30,7 @@ fn an_even_canary_of_1_of_101_is_99_basis_points() {
 
 #[test]
 fn an_even_canary_counts_ready_capacity() {
-    let mut world = World::with(&[("v1", 3)]);
+    let mut world = World::with(&[("v1", 57)]);
     let mut large = spec("v2", "large");
     large.capacity = capacity(300);
     world.ask(&register_spec("s", large)).unwrap();
@@ -38,7 +38,7 @@ fn an_even_canary_counts_ready_capacity() {
     starting.status = DeclaredStatus::Starting;
     world.ask(&register_spec("s", starting)).unwrap();
     world.shift(even("v2")).unwrap();
-    assert_eq!(world.weights("s"), "v1=5000 v2=5000");
+    assert_eq!(world.weights("s"), "v1=9500 v2=500");
 }
 
 #[test]

@@ -3,10 +3,10 @@
 //! | the signal is | if |
 //! |---|---|
 //! | worse | a sequential test has enough evidence, or the bake has proof for a rare method |
-//! | worse under load | above the bake, the last minute is beyond the threshold, and not by chance |
+//! | worse under load | above the bake, the last minute is provably beyond the threshold |
 //! | suspected | an instance of the canary is a proven outlier, and still has faults |
 //! | inconclusive | the last minute is clearly beyond the threshold |
-//! | inconclusive | the bake lacks its proof of few failures, or a quiet bake has a hint of faults |
+//! | inconclusive | the bake has no proof of few failures, or a quiet one has a hint of faults |
 
 mod bake;
 mod describe;
