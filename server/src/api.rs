@@ -1,4 +1,4 @@
-//! The servers for clients: gRPC, xDS, DNS, Eureka and HTTP.
+//! Serves Trimtab's own API, by gRPC and by HTTP.
 
 use std::sync::Arc;
 
@@ -11,13 +11,10 @@ use crate::monitor::Monitor;
 use crate::net::Net;
 use crate::operations::Operations;
 
-pub mod dns;
-pub mod eureka;
 pub mod grpc;
 pub mod http;
 pub(crate) mod main_port;
 pub(crate) mod methods;
-pub mod xds;
 
 /// The handles of all parts. Only the servers have them all, because a request can reach any part.
 #[derive(Clone, Debug)]
@@ -31,7 +28,7 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
-    fn writer<'a>(&'a self, client: &'a ClientConnection) -> InstanceWriter<'a> {
+    pub(crate) fn writer<'a>(&'a self, client: &'a ClientConnection) -> InstanceWriter<'a> {
         InstanceWriter {
             cluster: &self.cluster,
             instances: &self.instances,

@@ -16,8 +16,8 @@ use trimtab_tls::{Credentials, Identity, RoleMapping};
 
 pub use self::args::ServeArgs;
 use self::console::ConsoleSettings;
-use self::eureka::EurekaSettings;
 use self::prometheus::PrometheusSettings;
+use crate::adapters::eureka::settings::{self as eureka, EurekaSettings};
 use crate::auth::tls_settings::TlsSettings;
 use crate::config::addresses::{advertised, joined, parse_peers};
 use crate::config::error::{ConfigError, invalid};
@@ -31,7 +31,6 @@ pub mod addresses;
 mod args;
 pub mod console;
 pub mod error;
-pub mod eureka;
 pub mod prometheus;
 
 /// Default listen address.

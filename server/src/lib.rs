@@ -9,6 +9,7 @@
 #[cfg(test)]
 extern crate self as trimtab_server;
 
+pub mod adapters;
 pub mod api;
 pub mod audit;
 pub mod auth;

@@ -20,7 +20,7 @@ use trimtab_proto::xds::load_stats::v3::{
     ClusterStats, LoadStatsRequest, LoadStatsResponse, Locality, UpstreamLocalityStats,
 };
 use trimtab_proto::xds::v1::RouteConfiguration;
-use trimtab_server::api::xds::names::Type;
+use trimtab_server::adapters::xds::names::Type;
 use trimtab_server::callers::callers_file;
 use trimtab_server::cluster::NEW_FOR;
 use trimtab_tests::cluster::Cluster;

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 const SERVER: &[&[&str]] = &[
     &["node"],
     &["config"],
+    &["adapters"],
     &["api::main_port", "api::methods"],
-    &["api::http", "api::dns", "api::eureka", "api::xds"],
+    &["api::http"],
     &["api::grpc"],
     &["api"],
     &["operations"],
@@ -26,12 +27,7 @@ const SERVER: &[&[&str]] = &[
     &["auth"],
     &["audit"],
     &["convert"],
-    &[
-        "config::console",
-        "config::eureka",
-        "config::prometheus",
-        "config::error",
-    ],
+    &["config::console", "config::prometheus", "config::error"],
     &[
         "latency_histogram",
         "long_work",

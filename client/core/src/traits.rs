@@ -4,7 +4,7 @@
 //! A caller learns which traits the control's responses to a method nearly always have. For a
 //! sample of the responses of both releases, it reports which of those traits they lack.
 //!
-//! Envoy has the same rules in `server/src/api/xds/call_stats/traits.lua`, and
+//! Envoy has the same rules in `server/src/adapters/xds/call_stats/traits.lua`, and
 //! `tests/vectors/traits.json` has examples for both.
 
 mod body;

@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::monitor::webhook::http_request::BodyFormat;
 
-use super::eureka::ServicePattern;
+use crate::adapters::eureka::settings::ServicePattern;
 
 /// The flags of `trimtab serve`. Each has an environment variable, and a key of the same name in
 /// the configuration file.

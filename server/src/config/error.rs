@@ -22,7 +22,7 @@ pub enum ConfigError {
     },
 }
 
-pub(super) fn invalid(
+pub(crate) fn invalid(
     setting: &'static str,
     value: impl Into<String>,
     rule: impl Into<String>,

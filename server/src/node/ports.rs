@@ -7,13 +7,13 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::dns::server::DnsServer;
-use crate::api::eureka::server::EurekaServer;
+use crate::adapters::dns::server::DnsServer;
+use crate::adapters::eureka::server::EurekaServer;
+use crate::adapters::xds::server::XdsServer;
 use crate::api::http::metrics::Metrics;
 use crate::api::http::routes;
 use crate::api::http::server::HttpServer;
 use crate::api::methods;
-use crate::api::xds::server::XdsServer;
 use crate::api::{Parts, main_port};
 use crate::config::Config;
 use crate::net::addresses::Listeners;

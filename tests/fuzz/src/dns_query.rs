@@ -7,9 +7,9 @@ use hickory_server::proto::rr::{Name, RecordType};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use trimtab_registry::name::ServiceName;
-use trimtab_server::api::dns::records::ServiceRecords;
-use trimtab_server::api::dns::response::Zone;
-use trimtab_server::api::dns::srv::Recipient;
+use trimtab_server::adapters::dns::records::ServiceRecords;
+use trimtab_server::adapters::dns::response::Zone;
+use trimtab_server::adapters::dns::srv::Recipient;
 
 use crate::{Target, golden};
 

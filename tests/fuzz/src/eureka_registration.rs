@@ -3,8 +3,8 @@
 use trimtab_registry::command::RegisterBatch;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
-use trimtab_server::api::eureka::instance_info::InstanceInfo;
-use trimtab_server::api::eureka::mapping::{to_command, to_info};
+use trimtab_server::adapters::eureka::instance_info::InstanceInfo;
+use trimtab_server::adapters::eureka::mapping::{to_command, to_info};
 
 use crate::Target;
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use trimtab_server::api::xds::call_stats::config::{self as call_stats, extension};
-use trimtab_server::api::xds::edge_config::{EdgeConfig, SourceNamespace, Sticky};
-use trimtab_server::api::xds::resources::{EDGE_LISTENER, edge_filter};
+use trimtab_server::adapters::xds::call_stats::config::{self as call_stats, extension};
+use trimtab_server::adapters::xds::edge_config::{EdgeConfig, SourceNamespace, Sticky};
+use trimtab_server::adapters::xds::resources::{EDGE_LISTENER, edge_filter};
 
 use super::servers::Servers;
 use super::tls::Files;

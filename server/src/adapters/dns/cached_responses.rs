@@ -1,0 +1,143 @@
+//! Finds out which revisions resolvers may still have in their caches (pure).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use trimtab_registry::name::ServiceName;
+
+use crate::adapters::dns::records::ServiceRecords;
+
+pub const TTL: Duration = Duration::from_secs(5);
+
+/// Maximum time that a response is used: its TTL, plus time for delivery and for resolvers that
+/// round to seconds.
+const CACHED_FOR: Duration = Duration::from_millis(5_500);
+
+/// The services that were queried within `CACHED_FOR`.
+#[derive(Debug, Default)]
+pub struct CachedResponses {
+    services: HashMap<ServiceName, Cached>,
+}
+
+#[derive(Debug)]
+struct Cached {
+    records: Arc<ServiceRecords>,
+    queried: Duration,
+    /// The oldest revision that may be cached.
+    confirmed: u64,
+    /// A newer revision, and the time at which all older responses have expired.
+    pending: Option<(u64, Duration)>,
+}
+
+impl CachedResponses {
+    /// The records of the latest response about a service.
+    pub fn latest(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
+        let cached = self.services.get(service);
+        cached.map(|cached| Arc::clone(&cached.records))
+    }
+
+    /// Replaces the records of a service, if there is a cached response about it.
+    pub fn update(&mut self, service: &ServiceName, records: &Arc<ServiceRecords>) {
+        if let Some(cached) = self.services.get_mut(service) {
+            cached.records = Arc::clone(records);
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.services.is_empty()
+    }
+
+    /// Records a response. Returns whether it is the first cached response about this service.
+    pub fn responded(
+        &mut self,
+        now: Duration,
+        service: &ServiceName,
+        records: &Arc<ServiceRecords>,
+    ) -> bool {
+        let records = Arc::clone(records);
+        if let Some(cached) = self.services.get_mut(service) {
+            (cached.records, cached.queried) = (records, now);
+            return false;
+        }
+        let cached = Cached {
+            confirmed: records.revision,
+            records,
+            queried: now,
+            pending: None,
+        };
+        self.services.insert(service.clone(), cached);
+        true
+    }
+
+    /// Returns the services whose oldest cached revision changed, with that revision. It is `None`
+    /// when no response is cached any more. `newest` returns the latest revision of a service.
+    pub fn expire(
+        &mut self,
+        now: Duration,
+        newest: impl Fn(&ServiceName) -> u64,
+    ) -> Vec<(ServiceName, Option<u64>)> {
+        let mut expired = Vec::new();
+        self.services.retain(|service, cached| {
+            if let Some((revision, _)) = cached.pending.take_if(|(_, until)| *until <= now) {
+                cached.confirmed = revision;
+                expired.push((service.clone(), Some(revision)));
+            }
+            let newest = newest(service);
+            if cached.pending.is_none() && newest > cached.confirmed {
+                cached.pending = Some((newest, now + CACHED_FOR));
+            }
+            let is_cached = now < cached.queried + CACHED_FOR;
+            if !is_cached {
+                expired.push((service.clone(), None));
+            }
+            is_cached
+        });
+        expired
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::callers::views::fallback::testing::Catalog;
+
+    fn at(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    fn records(revision: u64) -> Arc<ServiceRecords> {
+        let mut view = Catalog::with(&[("v1", 1)]).view();
+        view.revision.0 = revision;
+        Arc::new(ServiceRecords::of(&view))
+    }
+
+    #[test]
+    fn revision_is_confirmed_when_all_older_responses_have_expired() {
+        let catalog = Catalog::name();
+        let mut cached = CachedResponses::default();
+        assert!(cached.responded(at(0), &catalog, &records(7)));
+        assert!(!cached.responded(at(3_900), &catalog, &records(7)));
+        assert_eq!(cached.expire(at(4_000), |_| 8), []);
+        assert!(!cached.responded(at(5_000), &catalog, &records(8)));
+        assert_eq!(cached.expire(at(9_499), |_| 8), []);
+        let confirmed = [(catalog.clone(), Some(8))];
+        assert_eq!(cached.expire(at(9_500), |_| 8), confirmed);
+        assert_eq!(cached.expire(at(10_500), |_| 8), [(catalog, None)]);
+        assert!(cached.is_empty());
+    }
+
+    #[test]
+    fn revisions_are_confirmed_also_while_the_service_changes_all_the_time() {
+        let catalog = Catalog::name();
+        let mut cached = CachedResponses::default();
+        let mut confirmed = Vec::new();
+        for revision in 1..2_000 {
+            let now = at(revision * 10);
+            cached.responded(now, &catalog, &records(revision));
+            confirmed.extend(cached.expire(now, |_| revision));
+        }
+        let revisions = confirmed.into_iter().filter_map(|(_, revision)| revision);
+        assert_eq!(revisions.collect::<Vec<_>>(), [2, 552, 1_102]);
+    }
+}

@@ -1,0 +1,141 @@
+//! Addresses and weights of one service for DNS (pure).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use trimtab_registry::name::GroupName;
+use trimtab_registry::view::ServiceView;
+
+use crate::adapters::dns::srv::{self, Candidate, Recipient, Selection};
+use crate::callers::views::fallback::{Coverage, CoveredGroup};
+
+/// Maximum number of addresses in a response. 8 of either family fit into every UDP response.
+pub const ADDRESSES_MAX: usize = 8;
+
+/// The records of a service at one revision.
+#[derive(Debug)]
+pub struct ServiceRecords {
+    /// The revision of its view.
+    pub revision: u64,
+    groups: Vec<Group>,
+}
+
+#[derive(Debug)]
+struct Group {
+    name: GroupName,
+    weight: u64,
+    /// Each address once, with the sum of its instances' capacity.
+    v4: Vec<(IpAddr, u64)>,
+    v6: Vec<(IpAddr, u64)>,
+    candidates: Vec<Candidate>,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Family {
+    V4,
+    /// AAAA records.
+    V6,
+}
+
+impl ServiceRecords {
+    /// Reads the records from a view.
+    pub fn of(view: &ServiceView) -> ServiceRecords {
+        let coverage = Coverage::of(view);
+        ServiceRecords {
+            revision: view.revision.0,
+            groups: coverage.groups.iter().map(Group::of).collect(),
+        }
+    }
+
+    /// Whether the service has this group. Case is ignored.
+    pub fn has(&self, group: &GroupName) -> bool {
+        let mut groups = self.groups.iter();
+        groups.any(|known| known.name.eq_ignore_case(group))
+    }
+
+    /// Whether the name of a group ends with a dot and this name. Case is ignored.
+    pub fn has_below(&self, group: &GroupName) -> bool {
+        let suffix = format!(".{group}").to_ascii_lowercase();
+        let ends = |name: &GroupName| name.as_str().to_ascii_lowercase().ends_with(&suffix);
+        self.groups.iter().any(|known| ends(&known.name))
+    }
+
+    /// Addresses of the group `only`, or of one group that is chosen at random by weight. The first
+    /// address is chosen at random by capacity, because most callers use only that.
+    pub fn addresses(
+        &self,
+        only: Option<&GroupName>,
+        family: Family,
+        rng: &mut impl Rng,
+    ) -> Vec<IpAddr> {
+        let weight = |group: &Group| match group.of_family(family) {
+            [] => 0,
+            _ => group.weight_for(only),
+        };
+        // Fails when all weights are 0.
+        let Ok(group) = self.groups.choose_weighted(rng, weight) else {
+            return Vec::new();
+        };
+        let addresses = group.of_family(family);
+        let first = addresses.choose_weighted(rng, |(_, capacity)| *capacity);
+        let first = first.map(|(address, _)| *address).ok();
+        let others = addresses
+            .sample(rng, ADDRESSES_MAX)
+            .map(|candidate| candidate.0);
+        let others = others.filter(|address| Some(*address) != first);
+        first
+            .into_iter()
+            .chain(others)
+            .take(ADDRESSES_MAX)
+            .collect()
+    }
+
+    /// The SRV records of the group `only`, or of all groups with weight.
+    pub fn targets(&self, only: Option<&GroupName>, recipient: Recipient) -> Selection {
+        let groups = self.groups.iter();
+        let groups = groups.map(|group| (group.weight_for(only), group.candidates.as_slice()));
+        srv::select(groups, recipient)
+    }
+}
+
+impl Group {
+    fn of(covered: &CoveredGroup<'_>) -> Group {
+        let mut v4: BTreeMap<IpAddr, u64> = BTreeMap::new();
+        let mut v6: BTreeMap<IpAddr, u64> = BTreeMap::new();
+        let members = covered.members.iter();
+        let candidates: Vec<_> = members.filter_map(|member| Candidate::of(member)).collect();
+        for candidate in &candidates {
+            if let Some(address) = candidate.target.address {
+                let family = if address.is_ipv4() { &mut v4 } else { &mut v6 };
+                *family.entry(address).or_default() += candidate.capacity;
+            }
+        }
+        Group {
+            name: covered.name.clone(),
+            weight: u64::from(covered.weight),
+            v4: v4.into_iter().collect(),
+            v6: v6.into_iter().collect(),
+            candidates,
+        }
+    }
+
+    fn of_family(&self, family: Family) -> &[(IpAddr, u64)] {
+        match family {
+            Family::V4 => &self.v4,
+            Family::V6 => &self.v6,
+        }
+    }
+
+    /// A query for a group ignores its weight.
+    fn weight_for(&self, only: Option<&GroupName>) -> u64 {
+        match only {
+            Some(group) => u64::from(self.name.eq_ignore_case(group)),
+            None => self.weight,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,215 @@
+//! Builds the records of a DNS response (pure).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use hickory_server::proto::op::ResponseCode;
+use hickory_server::proto::rr::rdata::{HINFO, NS, SOA, SRV};
+use hickory_server::proto::rr::{Name, RData, Record, RecordType};
+use rand::Rng;
+use trimtab_registry::name::{GroupName, ServiceName};
+
+use crate::adapters::dns::cached_responses;
+use crate::adapters::dns::query::{Query, ServiceQuery, ZONE};
+use crate::adapters::dns::records::{Family, ServiceRecords};
+use crate::adapters::dns::srv::{Recipient, Selection, Target};
+
+/// TTL of all records in seconds, also of negative answers.
+const TTL: u32 = cached_responses::TTL.as_secs() as u32;
+
+/// Timers for secondary servers, in seconds. There are no secondary servers.
+const REFRESH: i32 = 3_600;
+
+#[derive(Debug, Default, PartialEq)]
+pub struct Response {
+    pub code: ResponseCode,
+    pub answers: Vec<Record>,
+    /// The SOA record of a negative answer. It has the TTL of that answer.
+    pub authorities: Vec<Record>,
+    /// Addresses of the hosts in SRV records.
+    pub additionals: Vec<Record>,
+    /// Whether a response over TCP would have more answers.
+    pub is_truncated: bool,
+}
+
+/// The zone as served by one replica.
+#[derive(Clone, Debug)]
+pub struct Zone {
+    /// Address of the name server, unless it listens on all addresses.
+    pub address: Option<IpAddr>,
+    /// The latest revision, used as serial number.
+    pub revision: u64,
+}
+
+/// The service or group that a name means.
+struct Match {
+    records: Arc<ServiceRecords>,
+    group: Option<GroupName>,
+}
+
+impl Response {
+    pub fn outcome(&self) -> &'static str {
+        match self.code {
+            ResponseCode::NoError if self.answers.is_empty() => "empty",
+            ResponseCode::NoError => "answered",
+            ResponseCode::NXDomain => "unknown",
+            ResponseCode::ServFail => "failed",
+            _ => "refused",
+        }
+    }
+}
+
+impl Zone {
+    /// Answers a query. `find` returns the records of a service.
+    pub fn answer(
+        &self,
+        name: &Name,
+        wanted: RecordType,
+        recipient: Recipient,
+        find: impl Fn(&ServiceName) -> Option<Arc<ServiceRecords>>,
+        rng: &mut impl Rng,
+    ) -> Response {
+        let respond = |data: Vec<RData>| self.respond(name, data);
+        match Query::of(name) {
+            Query::OtherZone => Response {
+                code: ResponseCode::Refused,
+                ..Response::default()
+            },
+            Query::NotFound => self.nothing(ResponseCode::NXDomain),
+            // Minimal answer to ANY (RFC 8482).
+            Query::Zone if wanted == RecordType::ANY => respond(vec![self.soa()]),
+            Query::Zone => respond(match wanted {
+                RecordType::SOA => vec![self.soa()],
+                RecordType::NS => vec![RData::NS(NS(zone()))],
+                _ => address_data(self.address, wanted),
+            }),
+            Query::Address(address) => respond(address_data(Some(address), wanted)),
+            Query::Service(lookup) => match find_service(&lookup, find) {
+                Ok(found) if wanted == RecordType::SRV => {
+                    self.targets(name, found.records.targets(found.group.as_ref(), recipient))
+                }
+                Ok(found) => self.service(name, wanted, &lookup, &found, rng),
+                Err(code) => self.nothing(code),
+            },
+        }
+    }
+
+    fn service(
+        &self,
+        name: &Name,
+        wanted: RecordType,
+        lookup: &ServiceQuery,
+        found: &Match,
+        rng: &mut impl Rng,
+    ) -> Response {
+        let group = found.group.as_ref();
+        let family = match wanted {
+            RecordType::A => Family::V4,
+            RecordType::AAAA => Family::V6,
+            RecordType::ANY => {
+                let refusal = HINFO::new("RFC8482".to_owned(), String::new());
+                return self.respond(name, vec![RData::HINFO(refusal)]);
+            }
+            _ => return self.nothing(ResponseCode::NoError),
+        };
+        if lookup.has_protocol {
+            return self.nothing(ResponseCode::NoError);
+        }
+        let addresses = found.records.addresses(group, family, rng);
+        self.respond(name, addresses.into_iter().map(RData::from).collect())
+    }
+
+    fn targets(&self, name: &Name, selection: Selection) -> Response {
+        let targets = selection.targets;
+        let glue = targets.iter().filter_map(|(target, _)| {
+            let address = RData::from(target.address?);
+            Some(Record::from_rdata(target.host.clone(), TTL, address))
+        });
+        let mut additionals: Vec<Record> = glue.collect();
+        // Hosts with several ports are adjacent.
+        additionals.dedup();
+        let srv = |(target, weight): (Target, u16)| {
+            RData::SRV(SRV::new(0, weight, target.port, target.host))
+        };
+        Response {
+            additionals,
+            is_truncated: selection.is_truncated,
+            ..self.respond(name, targets.into_iter().map(srv).collect())
+        }
+    }
+
+    /// A response with records for `name`, or an empty one.
+    fn respond(&self, name: &Name, data: Vec<RData>) -> Response {
+        if data.is_empty() {
+            return self.nothing(ResponseCode::NoError);
+        }
+        let record = |data| Record::from_rdata(name.clone(), TTL, data);
+        Response {
+            answers: data.into_iter().map(record).collect(),
+            ..Response::default()
+        }
+    }
+
+    fn nothing(&self, code: ResponseCode) -> Response {
+        Response {
+            code,
+            authorities: vec![Record::from_rdata(zone(), TTL, self.soa())],
+            ..Response::default()
+        }
+    }
+
+    fn soa(&self) -> RData {
+        // Serial numbers wrap around (RFC 1982).
+        let serial = self.revision as u32;
+        RData::SOA(SOA::new(
+            zone(),
+            zone(),
+            serial,
+            REFRESH,
+            REFRESH,
+            REFRESH,
+            TTL,
+        ))
+    }
+}
+
+/// Finds the service or group that a name stands for.
+fn find_service(
+    lookup: &ServiceQuery,
+    find: impl Fn(&ServiceName) -> Option<Arc<ServiceRecords>>,
+) -> Result<Match, ResponseCode> {
+    let (service, group) = lookup.parse().ok_or(ResponseCode::NXDomain)?;
+    let records = find(&service).ok_or(ResponseCode::NXDomain)?;
+    match group {
+        // `2.catalog` has no records, but `v1.2.catalog` below it exists.
+        Some(group) if !records.has(&group) => Err(if records.has_below(&group) {
+            ResponseCode::NoError
+        } else {
+            ResponseCode::NXDomain
+        }),
+        group => Ok(Match { records, group }),
+    }
+}
+
+fn zone() -> Name {
+    let mut name = Name::from_labels([ZONE.as_bytes()]).unwrap_or_default();
+    name.set_fqdn(true);
+    name
+}
+
+fn address_data(address: Option<IpAddr>, wanted: RecordType) -> Vec<RData> {
+    let is_wanted = |address: &IpAddr| match wanted {
+        RecordType::A => address.is_ipv4(),
+        RecordType::AAAA => address.is_ipv6(),
+        wanted => wanted == RecordType::ANY,
+    };
+    let address = address.map(|address| address.to_canonical());
+    address
+        .filter(is_wanted)
+        .map(RData::from)
+        .into_iter()
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

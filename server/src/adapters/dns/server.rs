@@ -1,0 +1,283 @@
+//! The DNS server: its sockets, and the acks of resolvers.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hickory_server::proto::op::{
+    Edns, Header, Message, MessageType, Metadata, OpCode, ResponseCode,
+};
+use hickory_server::proto::rr::{DNSClass, RecordType};
+use hickory_server::proto::serialize::binary::{BinDecodable, BinEncodable, BinEncoder};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::net::TcpListener;
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::info;
+use trimtab_registry::name::ServiceName;
+
+use crate::adapters::dns::cached_responses::{CachedResponses, TTL};
+use crate::adapters::dns::records::ServiceRecords;
+use crate::adapters::dns::response::{Response, Zone};
+use crate::adapters::dns::srv::Recipient;
+use crate::adapters::dns::{tcp, udp};
+use crate::api::Parts;
+use crate::callers::connected::{ConnectionId, DNS};
+use crate::net::admission::limits::DNS_QUERY_BYTES_MAX;
+use crate::net::admission::refusal::Refusals;
+
+/// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A
+/// client that needs more records retries over TCP.
+const DATAGRAM_BYTES_MAX: u16 = 1_232;
+
+/// Interval at which expired responses are detected.
+const EXPIRE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many ports to try for port 0: one must be free for both UDP and TCP.
+const PORTS_TRIED_MAX: usize = 16;
+
+/// Bound sockets that are not served yet.
+#[derive(Debug)]
+pub struct DnsServer {
+    udp: udp::Socket,
+    tcp: TcpListener,
+    address: SocketAddr,
+}
+
+impl DnsServer {
+    /// Binds UDP and TCP to one address.
+    pub async fn bind(address: SocketAddr) -> io::Result<DnsServer> {
+        let mut tried = 1;
+        loop {
+            let tcp = TcpListener::bind(address).await?;
+            let bound = tcp.local_addr()?;
+            match udp::Socket::bind(bound).await {
+                Ok(udp) => {
+                    return Ok(DnsServer {
+                        udp,
+                        tcp,
+                        address: bound,
+                    });
+                }
+                Err(_) if address.port() == 0 && tried < PORTS_TRIED_MAX => tried += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    pub(crate) async fn serve(self, parts: Parts, refusals: Refusals) {
+        let address = Some(self.address.ip()).filter(|ip| !ip.is_unspecified());
+        let stop = parts.cluster.stop.clone();
+        let handler = Arc::new(Handler {
+            address,
+            parts,
+            resolvers: Mutex::default(),
+            building: Mutex::default(),
+        });
+        let answer = |size_max: SizeMax| {
+            let handler = Arc::clone(&handler);
+            move |query: &[u8], from| handler.answer(query, from, size_max)
+        };
+        let datagram: SizeMax = |request| request.max_payload().min(DATAGRAM_BYTES_MAX);
+        info!(address = %self.address, "serving DNS");
+        // Open queries need no answer: resolvers ask another replica.
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = handler.expire_responses() => {}
+            () = tcp::serve(self.tcp, refusals, answer(|_| u16::MAX)) => {}
+            () = self.udp.serve(answer(datagram)) => {}
+        }
+    }
+}
+
+/// The maximum size of the response to a request, in bytes.
+type SizeMax = fn(&Message) -> u16;
+
+#[derive(Debug)]
+struct Handler {
+    address: Option<IpAddr>,
+    parts: Parts,
+    resolvers: Mutex<Resolvers>,
+    /// Locked while records are built: for a large service this takes milliseconds, and each change
+    /// needs it only once.
+    building: Mutex<()>,
+}
+
+/// All resolvers count as one caller, because DNS does not identify them.
+#[derive(Debug, Default)]
+struct Resolvers {
+    cached: CachedResponses,
+    connection: Option<ConnectionId>,
+}
+
+impl Handler {
+    /// The records for a response about this service.
+    fn find(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
+        let latest = self.latest(service)?;
+        let mut resolvers = self.resolvers();
+        if !resolvers.cached.responded(self.now(), service, &latest) {
+            return Some(latest);
+        }
+        let callers = &self.parts.callers.connected;
+        let connection = *resolvers.connection.get_or_insert_with(|| {
+            let id = self.parts.cluster.id;
+            let name = format!("answers are kept for {} s", TTL.as_secs());
+            callers.connect(format!("dns-{id}"), name, DNS.to_owned())
+        });
+        callers.subscribe(connection, service.clone());
+        drop(resolvers);
+        // A change made before the subscription did not wait for this response, so the response
+        // must contain it.
+        let latest = self.latest(service)?;
+        let mut resolvers = self.resolvers();
+        resolvers.cached.responded(self.now(), service, &latest);
+        callers.confirm(connection, service, latest.revision);
+        Some(latest)
+    }
+
+    fn latest(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
+        let published = self.parts.callers.views.latest(service);
+        let view = &published.present()?.view;
+        let known = || {
+            let last = self.resolvers().cached.latest(service);
+            last.filter(|last| last.revision == view.revision.0)
+        };
+        known().or_else(|| {
+            let _building = self.building.lock();
+            known().or_else(|| {
+                let records = Arc::new(ServiceRecords::of(view));
+                self.resolvers().cached.update(service, &records);
+                Some(records)
+            })
+        })
+    }
+
+    async fn expire_responses(&self) {
+        let mut ticks = interval(EXPIRE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.confirm_expired();
+        }
+    }
+
+    /// Sends the acks of resolvers whose older responses have expired.
+    fn confirm_expired(&self) {
+        let (views, callers) = (&self.parts.callers.views, &self.parts.callers.connected);
+        let mut resolvers = self.resolvers();
+        let Some(connection) = resolvers.connection else {
+            return;
+        };
+        let newest = |service: &ServiceName| match views.latest(service).present() {
+            Some(published) => published.view.revision.0,
+            None => views.revision(),
+        };
+        for (service, confirmed) in resolvers.cached.expire(self.now(), newest) {
+            match confirmed {
+                Some(revision) => callers.confirm(connection, &service, revision),
+                None => callers.unsubscribe(connection, &service),
+            }
+        }
+        if resolvers.cached.is_empty() {
+            callers.disconnect(connection);
+            resolvers.connection = None;
+        }
+    }
+
+    fn now(&self) -> Duration {
+        self.parts.cluster.started.elapsed()
+    }
+
+    fn resolvers(&self) -> MutexGuard<'_, Resolvers> {
+        self.resolvers.lock()
+    }
+
+    fn respond(&self, request: &Message, recipient: Recipient) -> Response {
+        let refused = |code| Response {
+            code,
+            ..Response::default()
+        };
+        if request.version() > 0 {
+            return refused(ResponseCode::BADVERS);
+        }
+        if request.metadata.op_code != OpCode::Query {
+            return refused(ResponseCode::NotImp);
+        }
+        let [query] = request.queries.as_slice() else {
+            return refused(ResponseCode::FormErr);
+        };
+        let is_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
+        if query.query_class() != DNSClass::IN || is_transfer {
+            return refused(ResponseCode::Refused);
+        }
+        // After SERVFAIL, resolvers ask another replica.
+        if (self.parts.cluster.require_serving())
+            .and_then(|()| self.parts.cluster.require_settled())
+            .is_err()
+        {
+            return refused(ResponseCode::ServFail);
+        }
+        let zone = Zone {
+            address: self.address,
+            revision: self.parts.callers.views.revision(),
+        };
+        let (name, wanted) = (query.name(), query.query_type());
+        let find = |service: &ServiceName| self.find(service);
+        zone.answer(name, wanted, recipient, find, &mut rand::rng())
+    }
+
+    /// The encoded response to a query. `None` for other messages: two servers would respond to
+    /// each other for ever.
+    fn answer(&self, query: &[u8], from: IpAddr, size_max: SizeMax) -> Option<Vec<u8>> {
+        let asked = Header::from_bytes(query).ok()?.metadata;
+        if asked.message_type != MessageType::Query {
+            return None;
+        }
+        // A query that cannot be decoded counts as one without a question.
+        let request = (query.len() <= DNS_QUERY_BYTES_MAX)
+            .then(|| Message::from_vec(query).ok())
+            .flatten()
+            .unwrap_or_else(|| Message::new(asked.id, asked.message_type, asked.op_code));
+        let size_max = size_max(&request);
+        let mut message = Message::response(asked.id, asked.op_code);
+        message.metadata = Metadata::response_from_request(&asked);
+        message.add_queries(request.queries.first().cloned());
+        if request.edns.is_some() {
+            let mut edns = Edns::new();
+            edns.set_max_payload(DATAGRAM_BYTES_MAX);
+            message.set_edns(edns);
+        }
+        let recipient = Recipient {
+            address: from,
+            room: usize::from(size_max).saturating_sub(message.to_vec().ok()?.len()),
+        };
+
+        let response = self.respond(&request, recipient);
+        let outcome = [("outcome", response.outcome())];
+        self.parts
+            .callers
+            .dns_responses
+            .get_or_create(&outcome)
+            .inc();
+        message.metadata.response_code = response.code;
+        message.metadata.truncation = response.is_truncated;
+        message.metadata.authoritative = matches!(
+            response.code,
+            ResponseCode::NoError | ResponseCode::NXDomain
+        );
+        message.answers = response.answers;
+        message.authorities = response.authorities;
+        message.additionals = response.additionals;
+        // The encoder leaves out the additional records that do not fit.
+        let mut bytes = Vec::new();
+        let mut encoder = BinEncoder::new(&mut bytes);
+        encoder.set_max_size(size_max);
+        message.emit(&mut encoder).ok()?;
+        encoder.trim();
+        Some(bytes)
+    }
+}

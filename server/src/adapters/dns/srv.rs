@@ -1,0 +1,209 @@
+//! Selects the SRV records of a response, and their weights (pure).
+//!
+//! A response can have fewer records than the service has instances. The weights of its records
+//! still have the shares of the groups. The selection depends only on the view and the client, so
+//! all replicas give a client the same records.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use hickory_server::proto::rr::Name;
+use trimtab_registry::instance::Instance;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::adapters::dns::query::{ZONE, address_label};
+
+/// Maximum number of SRV records in a response.
+pub const TARGETS_MAX: usize = 128;
+
+/// Size of a record without its target: a compressed name, type, class, TTL, length, priority,
+/// weight and port.
+const RECORD_BYTES: usize = 18;
+
+/// HAProxy divides each weight by this number and rounds up. So weights are multiples of it, except
+/// one in each group.
+const WEIGHT_STEP: u64 = 256;
+
+/// The largest weight of a response. With larger weights, rounding changes the shares less.
+const WEIGHT_MAX: u64 = 255 * WEIGHT_STEP;
+
+/// Target of an SRV record.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Target {
+    pub host: Name,
+    pub port: u16,
+    /// The IP address of the host, if the registry has it.
+    pub address: Option<IpAddr>,
+}
+
+/// An instance that can be in a response.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    pub(super) target: Target,
+    pub(super) capacity: u64,
+    address_hash: u64,
+    record_bytes: usize,
+}
+
+/// The receiver of a response.
+#[derive(Clone, Copy, Debug)]
+pub struct Recipient {
+    pub address: IpAddr,
+    /// The space for records in the response, in bytes.
+    pub room: usize,
+}
+
+/// The SRV records of a response.
+#[derive(Debug, PartialEq)]
+pub struct Selection {
+    pub targets: Vec<(Target, u16)>,
+    /// Whether a response with more space would have more records.
+    pub is_truncated: bool,
+}
+
+/// A group, and the number of its records in a response.
+struct Allotment<'a> {
+    weight: u64,
+    candidates: &'a [Candidate],
+    count: usize,
+}
+
+/// Selects records from groups. Each group is given as its weight and its instances.
+pub(super) fn select<'a>(
+    groups: impl Iterator<Item = (u64, &'a [Candidate])>,
+    recipient: Recipient,
+) -> Selection {
+    let mut groups: Vec<Allotment<'_>> = groups
+        .filter(|(weight, candidates)| *weight > 0 && !candidates.is_empty())
+        .map(|(weight, candidates)| Allotment {
+            weight,
+            candidates,
+            count: 0,
+        })
+        .collect();
+    let all = || groups.iter().flat_map(|group| group.candidates);
+    let largest = all().map(|candidate| candidate.record_bytes).max();
+    let wanted = all().count().min(TARGETS_MAX);
+    let count = wanted.min(recipient.room / largest.unwrap_or(RECORD_BYTES));
+    allot(&mut groups, count);
+
+    let client = match recipient.address.to_canonical() {
+        IpAddr::V4(address) => xxh3_64(&address.octets()),
+        IpAddr::V6(address) => xxh3_64(&address.octets()),
+    };
+    let chosen = groups.iter().filter(|group| group.count > 0);
+    let chosen: Vec<_> = chosen
+        .map(|group| (group.weight as f64, group.choose(client)))
+        .collect();
+    Selection {
+        targets: weigh(&chosen),
+        is_truncated: count < wanted,
+    }
+}
+
+/// Divides `count` records among the groups (Adams's method). Each group gets one, the largest
+/// share first. Each further record goes to the group with the most weight for each record.
+fn allot(groups: &mut [Allotment<'_>], count: usize) {
+    let priority = |group: &Allotment<'_>| {
+        let load = (group.weight << 16).checked_div(group.count as u64);
+        (load.unwrap_or(u64::MAX), group.weight)
+    };
+    for _ in 0..count {
+        let open = groups.iter_mut();
+        let open = open.filter(|group| group.count < group.candidates.len());
+        if let Some(group) = open.max_by_key(|group| priority(group)) {
+            group.count += 1;
+        }
+    }
+}
+
+/// Divides the weight of each group among its chosen instances, by capacity.
+fn weigh(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
+    // Instances with the same address have one record.
+    let mut exact: BTreeMap<&Target, f64> = BTreeMap::new();
+    for (weight, chosen) in groups {
+        let each = weight / capacity(chosen) as f64;
+        for candidate in chosen {
+            *exact.entry(&candidate.target).or_default() += each * candidate.capacity as f64;
+        }
+    }
+    let scale = WEIGHT_MAX as f64 / exact.into_values().fold(0.0, f64::max);
+
+    let mut weights: BTreeMap<&Target, u64> = BTreeMap::new();
+    for (weight, chosen) in groups {
+        let (weight, total) = ((weight * scale).round() as u64, capacity(chosen));
+        // Rounds the cumulative weight, so that the parts add up.
+        let up_to = |capacity: u64| {
+            let rounded = (capacity * weight / total).next_multiple_of(WEIGHT_STEP);
+            rounded.min(weight)
+        };
+        let mut before = 0;
+        for candidate in chosen {
+            let part = up_to(before + candidate.capacity) - up_to(before);
+            *weights.entry(&candidate.target).or_default() += part;
+            before += candidate.capacity;
+        }
+    }
+    let weights = weights.into_iter().filter(|(_, weight)| *weight > 0);
+    weights
+        .map(|(target, weight)| (target.clone(), u16::try_from(weight).unwrap_or(u16::MAX)))
+        .collect()
+}
+
+fn capacity(candidates: &[&Candidate]) -> u64 {
+    candidates.iter().map(|candidate| candidate.capacity).sum()
+}
+
+impl<'a> Allotment<'a> {
+    /// The instances for a client, by rendezvous hashing. An instance that comes or goes replaces
+    /// at most one other.
+    fn choose(&self, client: u64) -> Vec<&'a Candidate> {
+        let rank = |candidate: &Candidate| {
+            xxh3_64_with_seed(&candidate.address_hash.to_le_bytes(), client)
+        };
+        let ranked = self.candidates.iter();
+        let mut ranked: Vec<_> = ranked.map(|one| (rank(one), one)).collect();
+        if self.count < ranked.len() {
+            ranked.select_nth_unstable_by_key(self.count, |(rank, _)| *rank);
+            ranked.truncate(self.count);
+        }
+        ranked.sort_unstable_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, one)| one).collect()
+    }
+}
+
+impl Candidate {
+    /// `None` if the host name is not valid in DNS.
+    pub(super) fn of(instance: &Instance) -> Option<Candidate> {
+        let target = Target::of(instance)?;
+        // Targets are not compressed (RFC 2782).
+        let labels: usize = target.host.iter().map(|label| 1 + label.len()).sum();
+        Some(Candidate {
+            target,
+            capacity: u64::from(instance.capacity()),
+            address_hash: xxh3_64(instance.address().as_str().as_bytes()),
+            record_bytes: RECORD_BYTES + labels + 1,
+        })
+    }
+}
+
+impl Target {
+    /// `None` if the host name is not valid in DNS.
+    fn of(instance: &Instance) -> Option<Target> {
+        if let Some(numeric) = instance.address().numeric() {
+            let host = format!("{}.{ZONE}.", address_label(numeric.ip()));
+            return Some(Target {
+                host: Name::from_ascii(host).ok()?,
+                port: numeric.port(),
+                address: Some(numeric.ip()),
+            });
+        }
+        let address = instance.address().to_string();
+        let (host, port) = address.rsplit_once(':')?;
+        Some(Target {
+            host: Name::from_ascii(format!("{}.", host.trim_end_matches('.'))).ok()?,
+            port: port.parse().ok()?,
+            address: None,
+        })
+    }
+}

@@ -1,0 +1,13 @@
+//! Eureka's REST API, for Spring Cloud applications. docs/guides/eureka.md describes it for users.
+
+mod bridge;
+mod fetch;
+mod first_minute;
+mod format;
+pub mod instance_info;
+mod list;
+pub mod mapping;
+mod registration;
+pub(crate) mod server;
+pub mod settings;
+mod slots;

@@ -1,0 +1,360 @@
+//! The bridge to an old Eureka: forwards registrations to it, and imports its other instances.
+//!
+//! No request of a client waits for it. A write that gets lost is repaired at the next keepalive.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use axum::body::{Body, to_bytes};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use flate2::read::GzDecoder;
+use futures_util::StreamExt;
+use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE};
+use http::{Method, Request, StatusCode, Uri};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::{ClientConfig, RootCertStore};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tower::BoxError;
+use tracing::warn;
+use trimtab_registry::name::ServiceName;
+
+use super::instance_info::{Envelope, InstanceInfo, InstanceStatus};
+use super::mapping;
+use super::settings::{ServicePattern, any_matches};
+use crate::api::Parts;
+use crate::long_work;
+
+/// The metadata of forwarded registrations. They are not imported.
+const FORWARDED_KEY: &str = "trimtab.forwarded";
+
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// After a restart, Eureka has its instances again within three of their keepalives.
+const REFILLS_WITHIN: Duration = Duration::from_secs(90);
+
+/// About 60,000 instances.
+const LIST_BYTES_MAX: usize = 64 << 20;
+
+const QUEUE_MAX: usize = 4_096;
+
+/// Each takes one of the files that the replica keeps for itself.
+const REQUESTS_MAX: usize = 8;
+
+/// Spring Security refuses a path with an escaped dot.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'.')
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b':');
+
+/// The instances that are UP in the old Eureka, sorted by id.
+pub(super) type Imported = BTreeMap<ServiceName, Vec<Arc<InstanceInfo>>>;
+
+/// A service, and the original id of an instance.
+type Key = (ServiceName, String);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Forward {
+    Change,
+    Keepalive,
+}
+
+#[derive(Debug)]
+pub(super) struct Bridge {
+    parts: Parts,
+    upstream: Upstream,
+    import: Vec<ServicePattern>,
+    queue: mpsc::Sender<(Forward, Key)>,
+    imported: ArcSwapOption<Imported>,
+    /// The forwarded instances that were UP at the last poll.
+    up: ArcSwap<HashSet<Key>>,
+    /// Why a write has failed since the last poll.
+    write_error: ArcSwapOption<String>,
+}
+
+/// The old Eureka.
+#[derive(Debug)]
+pub(super) struct Upstream {
+    client: Client<HttpsConnector<HttpConnector>, String>,
+    /// Without user and password.
+    url: String,
+    authorization: Option<String>,
+}
+
+impl Bridge {
+    /// Returns the bridge, and the task that it needs.
+    pub(super) fn new(
+        parts: Parts,
+        upstream: Upstream,
+        import: Vec<ServicePattern>,
+    ) -> (Arc<Bridge>, impl Future<Output = ()>) {
+        let (queue, queued) = mpsc::channel(QUEUE_MAX);
+        let imported = ArcSwapOption::new(import.is_empty().then(Arc::default));
+        let bridge = Arc::new(Bridge {
+            parts,
+            upstream,
+            import,
+            queue,
+            imported,
+            up: ArcSwap::default(),
+            write_error: ArcSwapOption::empty(),
+        });
+        (Arc::clone(&bridge), async move {
+            let writer = Arc::clone(&bridge);
+            let writes = ReceiverStream::new(queued)
+                .for_each_concurrent(REQUESTS_MAX, move |(kind, key)| {
+                    Arc::clone(&writer).write_or_record(kind, key)
+                });
+            tokio::join!(writes, bridge.keep_polling());
+        })
+    }
+
+    /// The result of the last poll that succeeded.
+    pub(super) fn imported(&self) -> Option<Arc<Imported>> {
+        self.imported.load_full()
+    }
+
+    pub(super) fn forward(&self, kind: Forward, service: &ServiceName, id: &str) {
+        if self
+            .queue
+            .try_send((kind, (service.clone(), id.to_owned())))
+            .is_err()
+        {
+            self.write_error
+                .store(Some(Arc::new("it is too slow for all writes".to_owned())));
+        }
+    }
+
+    async fn write_or_record(self: Arc<Self>, kind: Forward, key: Key) {
+        if let Err(error) = self.write(kind, key).await {
+            self.write_error.store(Some(Arc::new(error.to_string())));
+        }
+    }
+
+    /// Sends the current state of an instance, so the order of the queue does not matter.
+    async fn write(&self, kind: Forward, key: Key) -> Result<(), BoxError> {
+        let (service, id) = (&key.0, mapping::instance_id(&key.1)?);
+        let app = service.as_str().to_ascii_uppercase();
+        let path = format!("{app}/{}", utf8_percent_encode(&key.1, ESCAPED));
+        let found = self
+            .parts
+            .cluster
+            .raft
+            .registry()
+            .service(service)
+            .and_then(|found| found.instance(&id).cloned());
+        let Some(mut instance) = found.map(|found| mapping::to_info(service, &found)) else {
+            return self
+                .upstream
+                .send(Method::DELETE, &path, String::new())
+                .await
+                .map(drop);
+        };
+        let is_up = instance.status == InstanceStatus::Up;
+        if kind == Forward::Keepalive && is_up == self.up.load().contains(&key) {
+            let path = format!(
+                "{path}?lastDirtyTimestamp={}",
+                instance.last_dirty_timestamp
+            );
+            if self
+                .upstream
+                .send(Method::PUT, &path, String::new())
+                .await?
+                .is_some()
+            {
+                return Ok(());
+            }
+        }
+        // Eureka ignores a registration that changes UP to OUT_OF_SERVICE, or back.
+        instance.status = if is_up {
+            InstanceStatus::Up
+        } else {
+            InstanceStatus::Down
+        };
+        instance
+            .metadata
+            .insert(FORWARDED_KEY.to_owned(), true.to_string());
+        let body = serde_json::to_string(&Envelope { instance })?;
+        self.upstream.send(Method::POST, &app, body).await.map(drop)
+    }
+
+    async fn keep_polling(&self) {
+        let mut complete = (0, Instant::now());
+        loop {
+            let write_error = self.write_error.swap(None).map(|error| error.to_string());
+            let error = self
+                .poll(&mut complete)
+                .await
+                .err()
+                .map(|error| error.to_string())
+                .or(write_error);
+            let error = error.map(|error| format!("{}: {error}", self.upstream.url));
+            let before = std::mem::replace(
+                &mut self.parts.instances.eureka_bridge.lock().error,
+                error.clone(),
+            );
+            if error.is_some() && error != before {
+                warn!(error, "the bridge to the old Eureka fails");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// `complete` has the size and the time of the last list that was used.
+    async fn poll(&self, complete: &mut (usize, Instant)) -> Result<(), BoxError> {
+        let body = self.upstream.send(Method::GET, "", String::new()).await?;
+        let body = body.ok_or("it answers with 404. The URL usually ends with /eureka")?;
+        let (mut imported, mut up) = (Imported::new(), HashSet::new());
+        let all = long_work::run(true, || parse_list(&body))?;
+        if all.len() * 2 < complete.0 && complete.1.elapsed() < REFILLS_WITHIN {
+            return Err(format!(
+                "it lists {} instances, and had {}. It may have restarted",
+                all.len(),
+                complete.0
+            )
+            .into());
+        }
+        *complete = (all.len(), Instant::now());
+        for mut info in all {
+            let (Ok(service), InstanceStatus::Up) = (mapping::service(&info.app), info.status)
+            else {
+                continue;
+            };
+            if info.metadata.contains_key(FORWARDED_KEY) {
+                up.insert((service, info.instance_id));
+            } else if any_matches(&self.import, &service) && mapping::instance_id(info.id()).is_ok()
+            {
+                info.metadata.remove(mapping::WEIGHT_KEY);
+                // It differs between the servers of one Eureka cluster.
+                info.last_updated_timestamp = info.last_dirty_timestamp;
+                imported.entry(service).or_default().push(Arc::new(info));
+            }
+        }
+        imported
+            .values_mut()
+            .for_each(|instances| instances.sort_by(|a, b| a.id().cmp(b.id())));
+        self.parts.instances.eureka_bridge.lock().imported = imported
+            .iter()
+            .map(|(service, instances)| (service.clone(), instances.len()))
+            .collect();
+        self.imported.store(Some(Arc::new(imported)));
+        self.up.store(Arc::new(up));
+        Ok(())
+    }
+}
+
+/// Skips an invalid instance, so that it cannot stop the bridge for all others.
+fn parse_list(body: &[u8]) -> serde_json::Result<Vec<InstanceInfo>> {
+    #[derive(Deserialize)]
+    struct Root<T> {
+        applications: Applications<T>,
+    }
+    #[derive(Deserialize)]
+    struct Applications<T> {
+        application: Vec<Application<T>>,
+    }
+    #[derive(Deserialize)]
+    struct Application<T> {
+        instance: Vec<T>,
+    }
+    let root: Root<&RawValue> = serde_json::from_slice(body)?;
+    let instances = root
+        .applications
+        .application
+        .into_iter()
+        .flat_map(|application| application.instance);
+    Ok(instances
+        .flat_map(|instance| serde_json::from_str(instance.get()))
+        .collect())
+}
+
+impl Upstream {
+    /// # Errors
+    /// The URL needs TLS, and the system has no CAs.
+    pub(super) fn new(url: &Uri) -> io::Result<Upstream> {
+        let (scheme, builder) = (
+            url.scheme_str().unwrap_or_default(),
+            HttpsConnectorBuilder::new(),
+        );
+        let builder = if scheme == "https" {
+            builder.with_provider_and_native_roots(default_provider())?
+        } else {
+            let unused = ClientConfig::builder_with_provider(default_provider().into())
+                .with_safe_default_protocol_versions()
+                .map_err(io::Error::other)?;
+            builder.with_tls_config(
+                unused
+                    .with_root_certificates(RootCertStore::empty())
+                    .with_no_client_auth(),
+            )
+        };
+        let authority = url.authority().map_or("", |authority| authority.as_str());
+        let (user, host) = authority
+            .rsplit_once('@')
+            .map_or((None, authority), |(user, host)| (Some(user), host));
+        Ok(Upstream {
+            client: Client::builder(TokioExecutor::new())
+                .build(builder.https_or_http().enable_http1().build()),
+            url: format!("{scheme}://{host}{}", url.path().trim_end_matches('/')),
+            authorization: user.map(|user| {
+                format!(
+                    "Basic {}",
+                    BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(user)))
+                )
+            }),
+        })
+    }
+
+    /// Returns the body, or `None` for the status 404.
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> Result<Option<Vec<u8>>, BoxError> {
+        let mut request = Request::builder()
+            .method(&method)
+            .uri(format!("{}/apps/{path}", self.url))
+            .header(ACCEPT, "application/json")
+            .header(ACCEPT_ENCODING, "gzip")
+            .header(CONTENT_TYPE, "application/json");
+        if let Some(value) = &self.authorization {
+            request = request.header(AUTHORIZATION, value);
+        }
+        let (head, body) = timeout(TIMEOUT, self.client.request(request.body(body)?))
+            .await??
+            .into_parts();
+        let body = timeout(TIMEOUT, to_bytes(Body::new(body), LIST_BYTES_MAX)).await??;
+        match head.status {
+            StatusCode::NOT_FOUND => Ok(None),
+            status if !status.is_success() => {
+                Err(format!("it answers {method} with {status}").into())
+            }
+            _ if body.is_empty() || !head.headers.contains_key(CONTENT_ENCODING) => {
+                Ok(Some(body.into()))
+            }
+            _ => {
+                let mut plain = Vec::new();
+                long_work::run(true, || {
+                    GzDecoder::new(&body[..])
+                        .take(LIST_BYTES_MAX as u64)
+                        .read_to_end(&mut plain)
+                })?;
+                Ok(Some(plain))
+            }
+        }
+    }
+}

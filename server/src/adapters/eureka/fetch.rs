@@ -1,0 +1,415 @@
+//! Answers the polls of callers: the full list, the delta since their cookie, or one service.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use http::HeaderMap;
+use http::header::{
+    ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, COOKIE, SET_COOKIE, USER_AGENT,
+};
+use serde::Serialize;
+use tokio::sync::Mutex;
+use tonic::Status;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::revision::Revision;
+
+use super::bridge::{Bridge, Imported};
+use super::first_minute::{FirstMinute, MINUTE};
+use super::format::Format;
+use super::list::{self, List};
+use super::mapping::is_of_eureka;
+use super::settings::{EurekaSettings, any_matches};
+use crate::api::Parts;
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::eureka::Audience;
+use crate::callers::eureka::fetch::{CallerId, Fetch, Scope, Version};
+use crate::long_work;
+use crate::net::admission::http_error::HttpError;
+
+const COOKIE_PREFIX: &str = "trimtab-caller=";
+
+/// The HTTP client that Spring uses by default. It keeps cookies, so its request without a cookie
+/// comes from a process that has no list yet.
+const SPRING_CLIENT: &str = "Apache-HttpClient";
+
+/// The longest name of a program in the name of a caller.
+const PROGRAM_LETTERS_MAX: usize = 32;
+
+/// A delta with fewer changes is not compressed.
+const SMALL_DELTA: usize = 16;
+
+/// The deltas of one version that are kept. Callers are at few different versions.
+const KEPT_DELTAS_MAX: usize = 16;
+
+/// What a request asks for.
+#[derive(Debug)]
+pub(super) enum Wanted {
+    All,
+    Delta,
+    /// `/apps/NAME`
+    Application(ServiceName),
+    /// `/vips/NAME`: the same, in a list of applications.
+    Vip(ServiceName),
+}
+
+/// The list of one audience. It is updated when a caller asks.
+#[derive(Debug)]
+pub(super) struct Feed {
+    parts: Parts,
+    audience: Audience,
+    settings: EurekaSettings,
+    bridge: Option<Arc<Bridge>>,
+    first_minute: Arc<FirstMinute>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    list: List,
+    revision: Revision,
+    imported: Arc<Imported>,
+    /// The responses of this version, by the number of changes, by format and by compression.
+    /// `None`: the full list.
+    encoded: HashMap<(Option<usize>, Format, bool), Bytes>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Cookie {
+    caller: u64,
+    /// The list that the client got last, and its sequence number.
+    list: u64,
+    sequence: u64,
+}
+
+impl Feed {
+    pub(super) fn new(
+        parts: Parts,
+        audience: Audience,
+        settings: EurekaSettings,
+        bridge: Option<Arc<Bridge>>,
+        first_minute: Arc<FirstMinute>,
+    ) -> Feed {
+        let state = Mutex::new(State {
+            list: List::new(rand::random()),
+            revision: Revision(0),
+            imported: Arc::default(),
+            encoded: HashMap::new(),
+        });
+        Feed {
+            parts,
+            audience,
+            settings,
+            bridge,
+            first_minute,
+            state,
+        }
+    }
+
+    pub(super) async fn respond(
+        &self,
+        client: &ClientConnection,
+        request: &http::request::Parts,
+        wanted: &Wanted,
+    ) -> Response {
+        // Read before the lock, so that the requests that wait for it share one update.
+        let newest = self.parts.cluster.raft.registry().applied().index;
+        let mut state = self.state.lock().await;
+        self.update(&mut state, newest);
+
+        let (headers, program) = (&request.headers, program(&request.headers));
+        let (format, name) = (Format::accepted(headers), caller_name(client, &program));
+        let scope = match wanted {
+            Wanted::All => Scope::All,
+            Wanted::Delta => Scope::Delta,
+            Wanted::Application(_) | Wanted::Vip(_) => Scope::OneService,
+        };
+        let uses_cookie = format == Format::Json && scope != Scope::OneService;
+        let returned = Cookie::of(headers).filter(|_| uses_cookie);
+        let mut fetch = Fetch {
+            scope,
+            has_cookie: returned.is_some(),
+            has_cache: !request.uri.path().starts_with("/eureka/uncached/"),
+            returned: returned
+                .filter(|cookie| cookie.list == state.list.id)
+                .map(|cookie| cookie.sequence),
+            sent: None,
+            is_refused: false,
+        };
+        let accepts_gzip = headers
+            .get(ACCEPT_ENCODING)
+            .is_some_and(|value| value.to_str().is_ok_and(|value| value.contains("gzip")));
+        let is_new = uses_cookie && !fetch.has_list() && program == SPRING_CLIENT;
+        let is_empty = !state.list.has_eureka_instances();
+        let response = self
+            .check(&fetch, &name, is_new, is_empty)
+            .and_then(|()| state.respond(&mut fetch, wanted, format, accepts_gzip));
+        fetch.is_refused = response.is_err();
+        let mut cookie = returned.unwrap_or_else(|| Cookie {
+            caller: rand::random(),
+            list: 0,
+            sequence: 0,
+        });
+        if let Some(sent) = fetch.sent {
+            (cookie.list, cookie.sequence) = (state.list.id, sent.sequence);
+        }
+        let id = CallerId {
+            number: cookie.caller,
+            name,
+        };
+        self.parts.callers.connected.record_fetch(
+            self.parts.cluster.started.elapsed(),
+            self.audience,
+            id,
+            fetch,
+        );
+        let cookie = format!(
+            "{COOKIE_PREFIX}{:x}.{:x}.{:x}; Path=/",
+            cookie.caller, cookie.list, cookie.sequence
+        );
+        // With a cookie, a client without a list would look like a running caller from now on.
+        (
+            (uses_cookie && !fetch.may_leave_no_list()).then_some([(SET_COOKIE, cookie)]),
+            [(CACHE_CONTROL, "no-store")],
+            response.map_err(HttpError::from),
+        )
+            .into_response()
+    }
+
+    /// Refuses a request if this replica's list may be worse than the one that the client has.
+    /// After an error a client keeps its list, and tries another replica.
+    ///
+    /// `is_new`: the client is known to have no list, so any list is better than none. `is_empty`:
+    /// no instance of Eureka is listed.
+    fn check(&self, fetch: &Fetch, name: &str, is_new: bool, is_empty: bool) -> Result<(), Status> {
+        let parts = &self.parts;
+        parts.cluster.require_caught_up()?;
+        if is_new {
+            return Ok(());
+        }
+        let refuse = |reason| Err(Status::unavailable(format!("{reason}; keep the last list")));
+        if parts.cluster.possibly_stale() {
+            return refuse("this replica has no leader, so its list may be old");
+        }
+        if fetch.returned.is_some() {
+            return Ok(());
+        }
+        let has_this_list =
+            !fetch.has_cookie && parts.callers.connected.has_served(self.audience, name);
+        if fetch.has_list() && !has_this_list {
+            self.first_minute.note_earlier_client();
+        }
+        // In a new installation no client has an older list, so none needs to wait.
+        let may_be_incomplete = is_empty || self.first_minute.has_earlier_clients();
+        if may_be_incomplete && self.first_minute.is_running(parts) {
+            return refuse("this cluster is new, and gives instances a minute to register");
+        }
+        let bridge = self.bridge.as_ref();
+        if parts.cluster.started.elapsed() < MINUTE
+            && bridge.is_some_and(|bridge| bridge.imported().is_none())
+        {
+            return refuse("this replica has not read the old Eureka yet");
+        }
+        Ok(())
+    }
+
+    fn update(&self, state: &mut State, newest: u64) {
+        let imported = self
+            .bridge
+            .as_ref()
+            .and_then(|bridge| bridge.imported())
+            .unwrap_or_else(|| Arc::clone(&state.imported));
+        let has_imported = !Arc::ptr_eq(&imported, &state.imported);
+        if state.revision.0 >= newest && !has_imported {
+            return;
+        }
+        let (registry, sequence) = (self.parts.cluster.raft.registry(), state.list.sequence);
+        let listed = BTreeSet::from_iter(state.list.services().cloned());
+        let changed = registry
+            .services()
+            .filter(|service| service.revision() > state.revision)
+            .map(|service| service.name());
+        let ended = listed
+            .iter()
+            .filter(|name| registry.service(name).is_none());
+        let bridged = imported
+            .keys()
+            .chain(state.imported.keys())
+            .filter(|_| has_imported);
+        for name in BTreeSet::from_iter(
+            changed
+                .chain(ended)
+                .chain(bridged)
+                .filter(|name| self.may_read(name)),
+        ) {
+            let (view, imported) = (
+                registry.view(name),
+                imported.get(name).map_or(&[][..], Vec::as_slice),
+            );
+            let is_listed = !imported.is_empty()
+                || view.as_ref().is_some_and(|view| {
+                    any_matches(&self.settings.export, name)
+                        || view.instances.iter().any(|instance| is_of_eureka(instance))
+                });
+            state.list.set(
+                name,
+                is_listed.then(|| list::application(view.as_ref(), imported)),
+            );
+        }
+        (state.revision, state.imported) = (registry.applied().revision(), imported);
+        if state.list.sequence != sequence {
+            state.encoded.clear();
+        }
+        if state.list.services().ne(&listed) {
+            self.parts
+                .callers
+                .connected
+                .set_listed(self.audience, state.list.services().cloned().collect());
+        }
+    }
+
+    fn may_read(&self, service: &ServiceName) -> bool {
+        self.audience == Audience::Trusted || any_matches(&self.settings.plain_text, service)
+    }
+}
+
+impl State {
+    /// Sets `fetch.sent`.
+    fn respond(
+        &mut self,
+        fetch: &mut Fetch,
+        wanted: &Wanted,
+        format: Format,
+        accepts_gzip: bool,
+    ) -> Result<Response, Status> {
+        let changes = (fetch.returned).and_then(|sequence| self.list.changes_since(sequence));
+        let response = match wanted {
+            Wanted::All => self.respond_with_list(None, format, accepts_gzip),
+            Wanted::Delta if changes.is_some() => {
+                self.respond_with_list(changes, format, accepts_gzip)
+            }
+            Wanted::Delta => {
+                let version = u32::from(rand::random::<u16>());
+                return document(format, "applications", &list::wrong_delta(version));
+            }
+            Wanted::Application(service) => {
+                let unknown =
+                    || Status::not_found(format!("the list has no application {service}"));
+                let application = self.list.application(service).ok_or_else(unknown)?;
+                document(format, "application", &application)
+            }
+            Wanted::Vip(service) => {
+                let application = self.list.application(service);
+                let list = list::applications(1, "", application.as_slice());
+                document(format, "applications", &list)
+            }
+        }?;
+        fetch.sent = Some(Version {
+            sequence: self.list.sequence,
+            revision: self.revision.0,
+        });
+        Ok(response)
+    }
+
+    /// Responds with this number of changes, or with the full list.
+    fn respond_with_list(
+        &mut self,
+        changes: Option<usize>,
+        format: Format,
+        accepts_gzip: bool,
+    ) -> Result<Response, Status> {
+        let is_large = changes.is_none_or(|count| count >= SMALL_DELTA);
+        let uses_gzip = accepts_gzip && is_large;
+        let key = (changes, format, uses_gzip);
+        let body = match self.encoded.get(&key) {
+            Some(body) => body.clone(),
+            None => {
+                long_work::run(is_large, || encode(&self.list, changes, format, uses_gzip))?.into()
+            }
+        };
+        if changes.is_none() || self.encoded.len() < KEPT_DELTAS_MAX {
+            self.encoded.insert(key, body.clone());
+        }
+        let encoding = uses_gzip.then_some([(CONTENT_ENCODING, "gzip")]);
+        Ok(([(CONTENT_TYPE, format.content_type())], encoding, body).into_response())
+    }
+}
+
+/// A response with a small document.
+pub(super) fn document(
+    format: Format,
+    root: &str,
+    content: &impl Serialize,
+) -> Result<Response, Status> {
+    let mut body = Vec::new();
+    format.write(root, content, &mut body)?;
+    Ok(([(CONTENT_TYPE, format.content_type())], body).into_response())
+}
+
+/// The first word of `User-Agent`, such as `ReactorNetty`. May be empty.
+fn program(headers: &HeaderMap) -> String {
+    let agent = headers
+        .get(USER_AGENT)
+        .and_then(|value| value.to_str().ok());
+    let letters = agent.unwrap_or_default().chars().take(PROGRAM_LETTERS_MAX);
+    letters
+        .take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '-')
+        .collect()
+}
+
+fn caller_name(client: &ClientConnection, program: &str) -> String {
+    let host = client.address.ip().to_canonical();
+    let place = match client.identity() {
+        Some(identity) => format!("{identity} at {host}"),
+        None => host.to_string(),
+    };
+    match program {
+        "" => place,
+        program => format!("{place}, {program}"),
+    }
+}
+
+fn encode(
+    list: &List,
+    changes: Option<usize>,
+    format: Format,
+    uses_gzip: bool,
+) -> io::Result<Vec<u8>> {
+    let write = |output: &mut dyn Write| match (changes, format) {
+        (Some(count), _) => list.write_delta(count, output),
+        (None, Format::Json) => list.write_full(output),
+        (None, Format::Xml) => list.write_xml(output),
+    };
+    let mut body = Vec::new();
+    if uses_gzip {
+        let mut gzip = BufWriter::new(GzEncoder::new(&mut body, Compression::new(3)));
+        write(&mut gzip)?;
+        gzip.into_inner()?.finish()?;
+    } else {
+        write(&mut body)?;
+    }
+    Ok(body)
+}
+
+impl Cookie {
+    fn of(headers: &HeaderMap) -> Option<Cookie> {
+        let mut pairs = headers
+            .get_all(COOKIE)
+            .iter()
+            .flat_map(|value| value.to_str())
+            .flat_map(|value| value.split(';'));
+        let mut parts = pairs
+            .find_map(|pair| pair.trim().strip_prefix(COOKIE_PREFIX))?
+            .split('.');
+        let mut next = || u64::from_str_radix(parts.next()?, 16).ok();
+        Some(Cookie {
+            caller: next()?,
+            list: next()?,
+            sequence: next()?,
+        })
+    }
+}

@@ -1,0 +1,402 @@
+//! The requests of an instance: register, keepalive, status and deregister.
+
+use std::sync::Arc;
+
+use tonic::Status;
+use tracing::warn;
+use trimtab_registry::command::{
+    AdjustInstance, Adjustment, Change, KnownRoute, Register, RegisterBatch, SetStatus,
+};
+use trimtab_registry::instance::{self, DeclaredStatus, Instance, LeaseKey};
+use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::text::{Actor, Author, Reason};
+
+use super::bridge::{Bridge, Forward};
+use super::first_minute::FirstMinute;
+use super::instance_info::{InstanceInfo, InstanceStatus};
+use super::mapping::{self, is_of_eureka};
+use super::settings::{ServicePattern, any_matches};
+use crate::api::Parts;
+use crate::auth::access::Subject;
+use crate::auth::client_connection::ClientConnection;
+use crate::errors::from_invalid;
+use crate::instances::writer::{InstanceWriter, RegistersAgain};
+use crate::wall_clock;
+
+/// Tells the drains of this API from those of operators.
+const DRAIN_REASON: &str = "its status was set by Eureka's API";
+
+/// Of two guessed routes, the one with the earlier time wins. This is added to the time of a client
+/// without TLS. It is several centuries, so such a guess loses against each other one.
+const PLAIN_TEXT_LATER_MS: u64 = 1 << 44;
+
+#[derive(Debug)]
+pub(super) struct Registrar {
+    pub(super) parts: Parts,
+    pub(super) plain_text: Vec<ServicePattern>,
+    pub(super) first_minute: Arc<FirstMinute>,
+    pub(super) bridge: Option<Arc<Bridge>>,
+}
+
+/// A request about one instance, of a service that its client may read.
+pub(super) struct Target<'a> {
+    registrar: &'a Registrar,
+    client: &'a ClientConnection,
+    service: ServiceName,
+    id: InstanceId,
+    original_id: &'a str,
+}
+
+impl Registrar {
+    pub(super) fn target<'a>(
+        &'a self,
+        client: &'a ClientConnection,
+        app: &str,
+        original_id: &'a str,
+    ) -> Result<Target<'a>, Status> {
+        let service = mapping::service(app).map_err(from_invalid)?;
+        let id = mapping::instance_id(original_id).map_err(from_invalid)?;
+        let target = Target {
+            registrar: self,
+            client,
+            service,
+            id,
+            original_id,
+        };
+        if target.is_plain_text() && !any_matches(&self.plain_text, &target.service) {
+            return Err(target.denial("--eureka-plain-text does not name this service"));
+        }
+        Ok(target)
+    }
+}
+
+impl Target<'_> {
+    /// Registers the instance. A client also sends each new status in this way.
+    pub(super) async fn register(&self, info: &InstanceInfo) -> Result<(), Status> {
+        let parts = self.parts();
+        self.client.require_service(&self.service)?;
+        let mut command = mapping::to_command(info).map_err(from_invalid)?;
+        parts.cluster.raft.room_for(1)?;
+        parts.cluster.raft.read_barrier().await?;
+        let before = self.local();
+        self.check_conflicts(&command, before.as_deref())?;
+        if let Some(keys) = command.instance.metadata.get(mapping::DROPPED_KEY) {
+            warn!(service = %self.service, instance = %self.id, keys, "dropped invalid metadata of a Eureka instance");
+        }
+
+        let stored = before
+            .as_ref()
+            .map(|before| mapping::to_info(&self.service, before));
+        let times = |info: &InstanceInfo| (info.last_updated_timestamp, info.last_dirty_timestamp);
+        let is_outdated = stored
+            .as_ref()
+            .is_some_and(|stored| times(stored) > times(info));
+        let stored =
+            stored.filter(|stored| stored.last_updated_timestamp == info.last_updated_timestamp);
+        // A replica that hung delivers a request late, or a process stops after its successor has
+        // started.
+        if is_outdated && (stored.is_some() || is_down(info.status)) {
+            return Ok(());
+        }
+        let same_process = before.filter(|_| stored.is_some());
+        let lease = match &same_process {
+            Some(before) if is_down(info.status) => before.lease,
+            _ => {
+                command.instance.first_lease =
+                    same_process.as_ref().map(|before| before.address_since());
+                command.known_route = self.guess_route(&command, info).map(Box::new);
+                self.grant_lease(command).await?
+            }
+        };
+        if is_down(info.status) {
+            let lease = LeaseKey {
+                service: self.service.clone(),
+                instance: self.id.clone(),
+                lease,
+            };
+            let status = SetStatus {
+                lease,
+                status: DeclaredStatus::Draining,
+                reason: Reason::shortened("the application reports that it is not UP"),
+                sequence: 0,
+                at_ms: wall_clock::now_ms(),
+            };
+            self.writer().set_status(status).await?;
+        }
+        self.end_earlier_drain(info).await?;
+        self.forward(Forward::Change);
+        Ok(())
+    }
+
+    /// Renews the lease. NOT_FOUND makes the client register again at once.
+    pub(super) async fn renew(
+        &self,
+        status: InstanceStatus,
+        last_dirty_timestamp: i64,
+    ) -> Result<(), Status> {
+        let parts = self.parts();
+        self.client.require_service(&self.service)?;
+        parts.cluster.require_caught_up()?;
+        let Some(instance) = self.local() else {
+            self.registrar.first_minute.note_earlier_client();
+            return Err(self.unknown());
+        };
+        self.check_owner(&instance)?;
+        let stored = mapping::to_info(&self.service, &instance);
+        // A report of DOWN does not store its timestamp.
+        let is_down = is_down(status) && instance.status() == instance::Status::Draining;
+        let is_up_again = status == InstanceStatus::Up && stored.status == InstanceStatus::Down;
+        if is_up_again || (!is_down && last_dirty_timestamp > stored.last_dirty_timestamp) {
+            return Err(self.unknown());
+        }
+        let renewed = parts
+            .instances
+            .keepalives
+            .renew(&parts.cluster.raft, vec![instance.lease_key(&self.service)])
+            .await;
+        if !renewed
+            .map_err(|error| Status::unavailable(error.to_string()))?
+            .is_empty()
+        {
+            return Err(self.unknown());
+        }
+        self.forward(Forward::Keepalive);
+        Ok(())
+    }
+
+    pub(super) async fn deregister(&self) -> Result<(), Status> {
+        let lease = self.for_change().await?.lease_key(&self.service);
+        self.writer().deregister(lease, None).await?;
+        self.forward(Forward::Change);
+        if self
+            .drain_reason()
+            .is_some_and(|reason| reason.starts_with(DRAIN_REASON))
+        {
+            self.adjust(Adjustment::Undrain, DRAIN_REASON).await?;
+        }
+        Ok(())
+    }
+
+    /// Drains the instance, or ends that drain. An operator's drain stays.
+    pub(super) async fn set_drained(&self, is_drained: bool) -> Result<(), Status> {
+        let instance = self.for_change().await?;
+        let reason = drain_reason(&mapping::to_info(&self.service, &instance));
+        match (self.drain_reason(), is_drained) {
+            (None, true) => self.adjust(Adjustment::Drain(None), &reason).await?,
+            (Some(reason), false) if reason.starts_with(DRAIN_REASON) => {
+                self.adjust(Adjustment::Undrain, DRAIN_REASON).await?
+            }
+            (Some(_), false) => {
+                let (service, id) = (&self.service, &self.id);
+                return Err(Status::failed_precondition(format!(
+                    "an operator has drained this instance. To end that: trimtab instance undrain {service} {id}"
+                )));
+            }
+            (None, false) | (Some(_), true) => {}
+        }
+        self.forward(Forward::Change);
+        Ok(())
+    }
+
+    /// The instance, also if it gets no calls.
+    pub(super) fn get(&self) -> Result<InstanceInfo, Status> {
+        self.parts().cluster.require_caught_up()?;
+        let instance = self.local().filter(|instance| is_of_eureka(instance));
+        let instance = instance.ok_or_else(|| self.unknown())?;
+        let overridden = if instance.force_drained {
+            InstanceStatus::OutOfService
+        } else {
+            InstanceStatus::Unknown
+        };
+        Ok(InstanceInfo {
+            overridden_status: Some(overridden),
+            ..mapping::to_info(&self.service, &instance)
+        })
+    }
+
+    /// Refuses a registration that would replace an instance that is not the client's own.
+    fn check_conflicts(&self, command: &Register, before: Option<&Instance>) -> Result<(), Status> {
+        let (parts, new) = (self.parts(), &command.instance);
+        // A client without TLS must not keep an id from one with a certificate.
+        let protected =
+            before.filter(|before| self.client.identity().is_none() || !came_as_plain_text(before));
+        protected
+            .map(|before| self.check_owner(before))
+            .transpose()?;
+        // The registry removes an instance whose address another one registers.
+        let takes_address =
+            |other: &Arc<Instance>| *other.address() == new.address && !came_as_plain_text(other);
+        if self.is_plain_text()
+            && parts
+                .cluster
+                .raft
+                .registry()
+                .service(&self.service)
+                .is_some_and(|service| service.instances().any(takes_address))
+        {
+            return Err(self.denial("an instance with a certificate has this address"));
+        }
+        Ok(())
+    }
+
+    async fn grant_lease(&self, mut first: Register) -> Result<Revision, Status> {
+        first.at_ms = wall_clock::now_ms();
+        let again = if self.registrar.first_minute.is_running(self.parts()) {
+            RegistersAgain::AfterLostData
+        } else {
+            RegistersAgain::ForEachStatus
+        };
+        let asked = RegisterBatch {
+            first,
+            others: Vec::new(),
+        };
+        Ok(self.writer().register(asked, again).await?.lease)
+    }
+
+    /// These instances cannot report the route of a lost cluster. The oldest release is the best
+    /// guess.
+    fn guess_route(&self, command: &Register, info: &InstanceInfo) -> Option<KnownRoute> {
+        let registry = self.parts().cluster.raft.registry();
+        let mut others = registry
+            .service(&self.service)
+            .into_iter()
+            .flat_map(|service| service.instances());
+        let may_guess = self.registrar.first_minute.is_running(self.parts())
+            && info.status == InstanceStatus::Up
+            && (!self.is_plain_text() || others.all(|other| came_as_plain_text(other)));
+        // Spring sets `lastDirtyTimestamp` to the present before it registers again.
+        let times = [info.last_updated_timestamp, info.last_dirty_timestamp]
+            .into_iter()
+            .filter(|at_ms| *at_ms > 0);
+        let since_ms = times.min().map_or(wall_clock::now_ms(), i64::unsigned_abs);
+        let since_ms = since_ms.min(PLAIN_TEXT_LATER_MS)
+            + PLAIN_TEXT_LATER_MS * u64::from(self.is_plain_text());
+        may_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
+    }
+
+    /// As in Eureka, a status ends with its process. Otherwise a rolling restart would leave all
+    /// instances drained. A client without timestamps registers only at its start or after a lost
+    /// lease, so each of its registrations counts as a new process.
+    async fn end_earlier_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
+        let is_new =
+            |reason: &str| info.last_updated_timestamp == 0 || reason != drain_reason(info);
+        match self.drain_reason() {
+            Some(reason) if reason.starts_with(DRAIN_REASON) && is_new(reason.as_str()) => {
+                self.adjust(Adjustment::Undrain, "a new process has registered")
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn drain_reason(&self) -> Option<String> {
+        let registry = self.parts().cluster.raft.registry();
+        let (_, drain) = registry
+            .service(&self.service)?
+            .drains()
+            .find(|(id, _)| **id == self.id)?;
+        Some(drain.reason.to_string())
+    }
+
+    async fn adjust(&self, adjustment: Adjustment, reason: &str) -> Result<(), Status> {
+        let change = Change {
+            author: Author {
+                actor: Actor::parse(&self.client.address.ip().to_string()).map_err(from_invalid)?,
+                identity: self.client.proven()?,
+            },
+            reason: Reason::parse(reason).map_err(from_invalid)?,
+            at_ms: wall_clock::now_ms(),
+            // Also the last ready instance. It could report DOWN as well.
+            force: true,
+            ..Change::default()
+        };
+        let command = AdjustInstance {
+            service: self.service.clone(),
+            instance: self.id.clone(),
+            adjustment,
+            expected: None,
+            change,
+        };
+        self.writer().adjust(command).await
+    }
+
+    /// The current instance, if it is the one that the client means.
+    async fn for_change(&self) -> Result<Arc<Instance>, Status> {
+        self.client.require_service(&self.service)?;
+        self.parts().cluster.raft.read_barrier().await?;
+        let instance = self.local().ok_or_else(|| self.unknown())?;
+        self.check_owner(&instance)?;
+        Ok(instance)
+    }
+
+    fn check_owner(&self, instance: &Instance) -> Result<(), Status> {
+        if self.is_plain_text() && !came_as_plain_text(instance) {
+            return Err(self.denial("the instance has registered with a certificate"));
+        }
+        if !is_of_eureka(instance) || mapping::original_id(instance) != self.original_id {
+            let (service, id) = (&self.service, &self.id);
+            return Err(Status::failed_precondition(format!(
+                "another instance of {service} has the id {id}. Set eureka.instance.instance-id"
+            )));
+        }
+        Ok(())
+    }
+
+    fn writer(&self) -> InstanceWriter<'_> {
+        self.parts().writer(self.client)
+    }
+
+    fn local(&self) -> Option<Arc<Instance>> {
+        self.parts()
+            .cluster
+            .raft
+            .registry()
+            .service(&self.service)?
+            .instance(&self.id)
+            .cloned()
+    }
+
+    fn forward(&self, kind: Forward) {
+        if let Some(bridge) = &self.registrar.bridge {
+            bridge.forward(kind, &self.service, self.original_id);
+        }
+    }
+
+    fn parts(&self) -> &Parts {
+        &self.registrar.parts
+    }
+
+    fn is_plain_text(&self) -> bool {
+        self.client.subject == Subject::EurekaPlainText
+    }
+
+    fn denial(&self, reason: &str) -> Status {
+        let service = self.service.as_str();
+        let message = format!(
+            "this request for {service} needs TLS, because {reason}. To make a certificate: trimtab cert issue service/{service} --pkcs12 --out DIR"
+        );
+        self.client.refusal("Registration", Some(service), message)
+    }
+
+    fn unknown(&self) -> Status {
+        Status::not_found(format!(
+            "instance {} of {} is not registered, or has changed",
+            self.id, self.service
+        ))
+    }
+}
+
+fn is_down(status: InstanceStatus) -> bool {
+    !matches!(status, InstanceStatus::Up | InstanceStatus::Starting)
+}
+
+fn came_as_plain_text(instance: &Instance) -> bool {
+    instance.registered_by().as_str().is_empty()
+        && instance.origin().is_none()
+        && is_of_eureka(instance)
+}
+
+fn drain_reason(info: &InstanceInfo) -> String {
+    format!("{DRAIN_REASON} (process {})", info.last_updated_timestamp)
+}

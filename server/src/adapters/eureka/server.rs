@@ -1,0 +1,328 @@
+//! The port for Eureka's API, and its routes. Each also has a row in `api/methods.rs`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, Query, Request, State};
+use axum::middleware::{map_request, map_response};
+use axum::response::Response;
+use axum::routing::{get, post, put};
+use axum::{Extension, Router};
+use bytes::Bytes;
+use futures_util::future::OptionFuture;
+use http::header::{CONTENT_LENGTH, LOCATION, ORIGIN};
+use http::{HeaderMap, Method, StatusCode};
+use serde::Deserialize;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+use tonic::Status;
+use tracing::info;
+
+use super::bridge::{Bridge, Upstream};
+use super::fetch::{Feed, Wanted, document};
+use super::format::Format;
+use super::instance_info::{InstanceInfo, InstanceStatus};
+use super::mapping;
+use super::registration::Registrar;
+use super::settings::EurekaSettings;
+use crate::api::Parts;
+use crate::auth::access::Subject;
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::eureka::Audience;
+use crate::errors::from_invalid;
+use crate::net::admission::http_error::HttpError;
+use crate::net::bind;
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
+
+/// How often acks are updated.
+const TICK: Duration = Duration::from_millis(250);
+
+/// A stopping replica waits for open requests at most this time.
+const STOP_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(crate) struct EurekaServer {
+    pub(crate) address: SocketAddr,
+    listener: TcpListener,
+    settings: EurekaSettings,
+    upstream: Option<Upstream>,
+}
+
+struct Api {
+    registrar: Registrar,
+    trusted: Feed,
+    plain_text: Feed,
+}
+
+type Shared = State<Arc<Api>>;
+type Client = Extension<Arc<ClientConnection>>;
+type InstancePath = Path<(String, String)>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Keepalive {
+    status: InstanceStatus,
+    last_dirty_timestamp: i64,
+}
+
+#[derive(Deserialize)]
+struct NewStatus {
+    value: InstanceStatus,
+}
+
+impl EurekaServer {
+    pub(crate) fn bind(address: SocketAddr, settings: EurekaSettings) -> io::Result<EurekaServer> {
+        let listener = bind::listen(address)?;
+        let upstream = settings.bridge.as_ref().map(Upstream::new).transpose()?;
+        Ok(EurekaServer {
+            address: listener.local_addr()?,
+            listener,
+            settings,
+            upstream,
+        })
+    }
+
+    /// Serves until the replica stops.
+    pub(crate) async fn run(self, acceptor: Acceptor, parts: Parts) {
+        info!(address = %self.address, "serving Eureka's API");
+        let (settings, first_minute) = (self.settings, Arc::default());
+        let (bridge, bridging) = self
+            .upstream
+            .map(|upstream| Bridge::new(parts.clone(), upstream, settings.import.clone()))
+            .unzip();
+        let feed = |audience| {
+            Feed::new(
+                parts.clone(),
+                audience,
+                settings.clone(),
+                bridge.clone(),
+                Arc::clone(&first_minute),
+            )
+        };
+        let port = Port::Eureka {
+            allows_plain_text: !settings.plain_text.is_empty(),
+        };
+        let api = Api {
+            trusted: feed(Audience::Trusted),
+            plain_text: feed(Audience::PlainText),
+            registrar: Registrar {
+                parts: parts.clone(),
+                plain_text: settings.plain_text,
+                first_minute,
+                bridge,
+            },
+        };
+        let background = async {
+            let tasks = async { tokio::join!(update_acks(&parts), OptionFuture::from(bridging)) };
+            parts.cluster.stop.run_until_cancelled(tasks).await;
+            sleep(STOP_WITHIN).await;
+        };
+        tokio::select! {
+            () = acceptor.serve(self.listener, port, routes(api).into(), Handle::current(), parts.cluster.stop.clone()) => {}
+            () = background => {}
+        }
+    }
+}
+
+async fn update_acks(parts: &Parts) {
+    loop {
+        sleep(TICK).await;
+        parts.callers.connected.expire_polling(
+            parts.cluster.started.elapsed(),
+            parts.cluster.raft.registry().applied().index,
+        );
+    }
+}
+
+fn routes(api: Api) -> Router {
+    let add = |router: Router<_>, base| {
+        let apps = format!("{base}/apps");
+        router
+            .route(&apps, get(all))
+            .route(&format!("{apps}/"), get(all))
+            .route(&format!("{apps}/delta"), get(delta))
+            .route(&format!("{base}/vips/{{name}}"), get(vip))
+            .route(
+                &format!("{apps}/{{app}}"),
+                post(register)
+                    .route_layer(map_response(explain))
+                    .get(application),
+            )
+            .route(
+                &format!("{apps}/{{app}}/{{id}}"),
+                put(renew)
+                    .route_layer(map_response(explain))
+                    .get(instance)
+                    .delete(deregister),
+            )
+            .route(
+                &format!("{apps}/{{app}}/{{id}}/status"),
+                put(set_status).delete(remove_status),
+            )
+    };
+    let router = ["/eureka", "/eureka/uncached"]
+        .into_iter()
+        .fold(Router::new(), add);
+    router
+        .route_layer(map_request(refuse_web_pages))
+        .with_state(Arc::new(api))
+}
+
+/// Without TLS, any page in the browser of an engineer could otherwise register instances.
+async fn refuse_web_pages(request: Request) -> Result<Request, HttpError> {
+    if request.headers().contains_key(ORIGIN) {
+        return Err(Status::permission_denied("this port takes no requests of web pages").into());
+    }
+    Ok(request)
+}
+
+/// Spring logs neither the body nor the reason phrase of an error. But it logs a header `Location`
+/// that is no URI. Other clients ignore that header in an error.
+async fn explain(method: Method, mut response: Response) -> Response {
+    let refusal = response.extensions().get::<Status>().filter(|_| {
+        response.status().is_client_error() && response.status() != StatusCode::NOT_FOUND
+    });
+    if let Some(Ok(value)) = refusal.map(|refusal| {
+        format!(
+            "Trimtab refuses the registration: {:.500}",
+            refusal.message()
+        )
+        .try_into()
+    }) {
+        response.headers_mut().insert(LOCATION, value);
+        // Spring fails before that, if the body of a keepalive's response is no instance.
+        if method == Method::PUT {
+            response.headers_mut().remove(CONTENT_LENGTH);
+            *response.body_mut() = Body::empty();
+        }
+    }
+    response
+}
+
+impl Api {
+    async fn fetch(
+        &self,
+        client: &ClientConnection,
+        request: &http::request::Parts,
+        wanted: Wanted,
+    ) -> Response {
+        let feed = match client.subject {
+            Subject::EurekaPlainText => &self.plain_text,
+            _ => &self.trusted,
+        };
+        feed.respond(client, request, &wanted).await
+    }
+}
+
+async fn all(api: Shared, client: Client, request: http::request::Parts) -> Response {
+    api.fetch(&client, &request, Wanted::All).await
+}
+
+async fn delta(api: Shared, client: Client, request: http::request::Parts) -> Response {
+    api.fetch(&client, &request, Wanted::Delta).await
+}
+
+async fn application(
+    api: Shared,
+    client: Client,
+    Path(app): Path<String>,
+    request: http::request::Parts,
+) -> Result<Response, HttpError> {
+    let service = mapping::service(&app).map_err(from_invalid)?;
+    Ok(api
+        .fetch(&client, &request, Wanted::Application(service))
+        .await)
+}
+
+/// The `vipAddress` of an instance is always the name of its application.
+async fn vip(
+    api: Shared,
+    client: Client,
+    Path(name): Path<String>,
+    request: http::request::Parts,
+) -> Result<Response, HttpError> {
+    let service = mapping::service(&name).map_err(from_invalid)?;
+    Ok(api.fetch(&client, &request, Wanted::Vip(service)).await)
+}
+
+async fn register(
+    api: Shared,
+    client: Client,
+    Path(app): Path<String>,
+    body: Bytes,
+) -> Result<StatusCode, HttpError> {
+    let info = InstanceInfo::parse(&body).map_err(HttpError::invalid)?;
+    if !info.app.eq_ignore_ascii_case(&app) {
+        return Err(HttpError::invalid(
+            "the path and the field app must name the same application",
+        ));
+    }
+    api.registrar
+        .target(&client, &app, info.id())?
+        .register(&info)
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn instance(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+    headers: HeaderMap,
+) -> Result<Response, HttpError> {
+    let instance = api.registrar.target(&client, &app, &id)?.get()?;
+    Ok(document(Format::accepted(&headers), "instance", &instance)?)
+}
+
+async fn renew(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+    query: Query<Keepalive>,
+) -> Result<(), HttpError> {
+    let target = api.registrar.target(&client, &app, &id)?;
+    Ok(target
+        .renew(query.status, query.last_dirty_timestamp)
+        .await?)
+}
+
+async fn deregister(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+) -> Result<(), HttpError> {
+    Ok(api
+        .registrar
+        .target(&client, &app, &id)?
+        .deregister()
+        .await?)
+}
+
+async fn set_status(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+    query: Query<NewStatus>,
+) -> Result<(), HttpError> {
+    let target = api.registrar.target(&client, &app, &id)?;
+    Ok(target
+        .set_drained(query.value != InstanceStatus::Up)
+        .await?)
+}
+
+async fn remove_status(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+) -> Result<(), HttpError> {
+    Ok(api
+        .registrar
+        .target(&client, &app, &id)?
+        .set_drained(false)
+        .await?)
+}

@@ -1,0 +1,100 @@
+//! The settings of the port for Eureka's API.
+
+use std::str::FromStr;
+
+use http::Uri;
+use serde::Deserialize;
+use trimtab_registry::name::ServiceName;
+
+use crate::config::error::{ConfigError, invalid};
+
+#[derive(Clone, Debug, Default)]
+pub struct EurekaSettings {
+    /// The services that clients without TLS may read and register.
+    pub plain_text: Vec<ServicePattern>,
+    /// The services that are listed although no instance has registered by Eureka's API.
+    pub export: Vec<ServicePattern>,
+    /// The URL of the old Eureka server.
+    pub bridge: Option<Uri>,
+    /// The services whose instances on that server are listed too.
+    pub import: Vec<ServicePattern>,
+}
+
+/// The name of a service, in which one `*` stands for any text.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(try_from = "String")]
+pub struct ServicePattern(String);
+
+pub(crate) fn any_matches(patterns: &[ServicePattern], service: &ServiceName) -> bool {
+    patterns
+        .iter()
+        .any(|pattern| match pattern.0.split_once('*') {
+            Some((prefix, suffix)) => service
+                .as_str()
+                .strip_prefix(prefix)
+                .is_some_and(|rest| rest.ends_with(suffix)),
+            None => pattern.0 == service.as_str(),
+        })
+}
+
+impl FromStr for ServicePattern {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match ServiceName::parse_ignoring_case(&text.replacen('*', "x", 1)) {
+            Ok(_) => Ok(Self(text.to_ascii_lowercase())),
+            Err(_) => Err("must be the name of a service with at most one *, such as shop-*"),
+        }
+    }
+}
+
+impl TryFrom<String> for ServicePattern {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl EurekaSettings {
+    /// Refuses settings that would have no effect.
+    pub(crate) fn check(self, has_port: bool, has_tls: bool) -> Result<Self, ConfigError> {
+        let (has_plain_text, has_bridge) = (!self.plain_text.is_empty(), self.bridge.is_some());
+        let lacks = [
+            (
+                "--eureka-plain-text",
+                has_plain_text && !has_port,
+                "--eureka",
+            ),
+            ("--eureka-plain-text", has_plain_text && !has_tls, "--tls"),
+            (
+                "--eureka-export",
+                !self.export.is_empty() && !has_port,
+                "--eureka",
+            ),
+            ("--eureka-bridge", has_bridge && !has_port, "--eureka"),
+            (
+                "--eureka-import",
+                !self.import.is_empty() && !has_bridge,
+                "--eureka-bridge",
+            ),
+        ];
+        match lacks.into_iter().find(|(_, lacks, _)| *lacks) {
+            Some((setting, _, needed)) => {
+                Err(invalid(setting, "set", format!("it needs {needed}")))
+            }
+            None => Ok(self),
+        }
+    }
+}
+
+/// The error does not repeat the URL, because it may have a password.
+pub(crate) fn parse_bridge(url: &str) -> Result<Uri, ConfigError> {
+    let is_valid =
+        |url: &Uri| matches!(url.scheme_str(), Some("http" | "https")) && !url.path().contains(',');
+    let rule = "must be one URL, such as http://eureka:8761/eureka";
+    url.parse()
+        .ok()
+        .filter(is_valid)
+        .ok_or_else(|| invalid("--eureka-bridge", "set", rule))
+}

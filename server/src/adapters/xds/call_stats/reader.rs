@@ -1,0 +1,276 @@
+//! Converts the exports of all Envoys to calls (pure).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use trimtab_load::dependencies::Calls;
+use trimtab_load::load::Load;
+use trimtab_load::samples::Sampled;
+use trimtab_load::table::{Row, Sums};
+use trimtab_proto::calls::{BUCKET_SETS, Outcome, Status, method};
+use trimtab_proto::latency::Latencies;
+use trimtab_proto::xds::v1::{ExportMetricsServiceRequest, HistogramDataPoint, KeyValue};
+use trimtab_registry::name::ServiceName;
+
+use super::config::ORIGIN_SAMPLE;
+use crate::adapters::xds::names;
+use crate::adapters::xds::report::{Report, Target};
+use crate::callers::reports::hang_limits::HangLimits;
+use crate::callers::views::encoded_view::Published;
+
+/// The tag of a series. [`super::config`] describes it.
+struct Key<'a> {
+    method: &'a str,
+    set: Option<u8>,
+    sub_zone: &'a str,
+    /// Its meaning depends on the metric.
+    extra: &'a str,
+    status: Status,
+    group: &'a str,
+    cluster: &'a str,
+}
+
+/// Ignores series that it does not understand.
+pub(in crate::adapters::xds) fn read(
+    now: Duration,
+    export: &ExportMetricsServiceRequest,
+    hangs: &mut HangLimits,
+    latest: impl Fn(&ServiceName) -> Arc<Published>,
+) -> Report {
+    let scopes = export
+        .resource_metrics
+        .iter()
+        .flat_map(|resource| &resource.instrumentation_library_metrics);
+    let metrics = scopes.flat_map(|scope| &scope.metrics);
+    let (mut report, mut targets) = (Report::default(), HashMap::new());
+    // Answers come first, because their latencies decide which calls hang.
+    for point in metrics
+        .clone()
+        .flat_map(|metric| &metric.histogram)
+        .flat_map(|histogram| &histogram.data_points)
+    {
+        if let Some(key) = Key::parse(&point.attributes)
+            && let Some(target) = Target::find(key.cluster, key.group, &latest)
+            && let Some(timed) = latencies(point)
+        {
+            if key.status.outcome() == Outcome::Success {
+                hangs
+                    .waits(target.service())
+                    .add_answers(now, &target.group, &timed.latencies);
+            }
+            count_calls(&mut report, &key, &target, timed);
+        }
+    }
+    for metric in metrics {
+        for point in metric.sum.iter().flat_map(|sum| &sum.data_points) {
+            if let Some(key) = Key::parse(&point.attributes)
+                && let Ok(value @ 1..) = u64::try_from(point.as_int)
+                && let Some(target) = targets
+                    .entry((key.cluster, key.group))
+                    .or_insert_with(|| Target::find(key.cluster, key.group, &latest))
+                && let Some(status) = status(now, hangs, &metric.name, &key, target)
+            {
+                count(
+                    &mut report,
+                    &metric.name,
+                    &Key { status, ..key },
+                    target,
+                    value,
+                );
+            }
+        }
+    }
+    report
+}
+
+/// `None` for calls that do not count now. A call that hangs counts while it waits, and not again
+/// when it is cancelled.
+fn status(
+    now: Duration,
+    hangs: &mut HangLimits,
+    metric: &str,
+    key: &Key<'_>,
+    target: &Target,
+) -> Option<Status> {
+    let service = target.service();
+    match (metric, key.wait()) {
+        ("trimtab.waiting", wait) => {
+            let wait = wait?;
+            hangs.waits(service).add_waiting(now, &target.group);
+            (wait == hangs.limit(service)).then_some(Status::TIMEOUT)
+        }
+        ("trimtab.cancelled", Some(wait)) if hangs.waits(service).is_unusual(wait) => {
+            (wait < hangs.limit(service)).then_some(Status::TIMEOUT)
+        }
+        ("trimtab.cancelled", _) => Some(Status::CANCELLED),
+        _ => Some(key.status),
+    }
+}
+
+/// Adds a point of the histogram, which has all calls that got a response.
+fn count_calls(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load) {
+    let (status, calls) = (key.status, timed.latencies.calls());
+    if status == Status::NO_INSTANCE {
+        report.add_refused(target, calls);
+    } else {
+        let load = load(status, calls, status.is_overload());
+        let is_success = status.outcome() == Outcome::Success;
+        report.add_to_group(target, if is_success { load.merge(timed) } else { load });
+    }
+    // The calls of a route with a name are also in the series by method.
+    if key.extra.is_empty() {
+        let sums = Sums {
+            calls,
+            micros: timed.latency_total.as_micros() as u64,
+            ..Sums::default()
+        };
+        report.add_row(target, method::OTHER, key.row(sums));
+    }
+}
+
+fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
+    let (status, mut sums) = (key.status, Sums::default());
+    match metric {
+        "trimtab.open" => return report.add_in_flight(target, value),
+        "trimtab.instance_calls" if status != Status::NO_INSTANCE => {
+            return report.add_to_instance(target, key.sub_zone, load(status, value, false));
+        }
+        "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
+            return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
+        }
+        "trimtab.origin_successes" | "trimtab.origin_micros" | "trimtab.origin_others" => {
+            return count_origin(report, metric, key, target, value);
+        }
+        "trimtab.samples" => return report.add_samples(target, key.sampled(), value),
+        "trimtab.cancelled" | "trimtab.waiting" => {
+            report.add_calls(target, key.sub_zone, load(status, value, true));
+            sums.calls = value;
+        }
+        "trimtab.method_calls" => sums.calls = value,
+        "trimtab.method_micros" => sums.micros = value,
+        "trimtab.method_body_micros" => sums.body_micros = value,
+        "trimtab.method_bytes" => sums.bytes = value,
+        _ => return,
+    }
+    report.add_row(target, key.method, key.row(sums));
+}
+
+/// Counts a call of a gateway for the host that has made it. Both loggers see calls of all
+/// statuses, and each status is taken from only one of them.
+fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
+    let Ok(host) = key.extra.parse() else {
+        return;
+    };
+    let estimate = value.saturating_mul(ORIGIN_SAMPLE);
+    let calls = match (metric, key.status.outcome() == Outcome::Success) {
+        ("trimtab.origin_successes", true) => Calls::of_successes(estimate, Duration::ZERO),
+        ("trimtab.origin_micros", true) => Calls::of_successes(0, Duration::from_micros(estimate)),
+        ("trimtab.origin_others", false) => Calls::of(&Load::of_status(key.status, value)),
+        _ => return,
+    };
+    let sum = report
+        .origins
+        .entry((host, target.service().clone()))
+        .or_default();
+    *sum = sum.merge(calls);
+}
+
+/// Failures `may_be_usual` if some callers always exceed a rate limit, or give up a long poll.
+fn load(status: Status, calls: u64, may_be_usual: bool) -> Load {
+    let load = Load::of_status(status, calls);
+    Load {
+        ambiguous_errors: if may_be_usual { load.errors } else { 0 },
+        last_call_age: Some(Duration::ZERO),
+        ..load
+    }
+}
+
+fn latencies(point: &HistogramDataPoint) -> Option<Load> {
+    let counts: Option<Vec<u32>> = point
+        .bucket_counts
+        .iter()
+        .map(|count| (*count).try_into().ok())
+        .collect();
+    Some(Load {
+        latencies: Latencies::from_counts(&counts?)
+            .ok()
+            .filter(|latencies| latencies.calls() > 0)?,
+        // The cast saturates, and makes NaN 0.
+        latency_total: Duration::from_micros(point.sum as u64),
+        ..Load::default()
+    })
+}
+
+impl Key<'_> {
+    /// The user's configuration can add tags of its own.
+    fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
+        tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
+            let mut fields = tag.string_value.splitn(8, '|');
+            let (method, set) = fields.next()?.split_once('#').unwrap_or_default();
+            Some(Key {
+                method,
+                set: set.parse().ok().filter(|set| *set < BUCKET_SETS),
+                sub_zone: fields.next()?,
+                extra: fields.next()?,
+                status: classify(
+                    fields.next()?.parse().unwrap_or(0),
+                    fields.next()?,
+                    fields.next()?,
+                ),
+                group: fields.next()?,
+                cluster: fields.next()?,
+            })
+        })
+    }
+
+    /// The wait of a call without a response. `None` while the request was not sent completely.
+    fn wait(&self) -> Option<Duration> {
+        let millis = self.extra.strip_prefix("0+")?.parse().ok()?;
+        Some(Duration::from_millis(millis))
+    }
+
+    /// Reads the result of `compare` in `traits.lua`.
+    fn sampled(&self) -> Sampled {
+        let mut parts = self.extra.split(',');
+        let body = parts.next();
+        Sampled {
+            method: self.method.to_owned(),
+            status: self.status,
+            set: self.set,
+            instance: names::instance(self.sub_zone),
+            has_fields: body == Some("fields"),
+            is_compressed: body == Some("compressed"),
+            lost: parts.map(str::to_owned).collect(),
+        }
+    }
+
+    fn row(&self, sums: Sums) -> Row {
+        let (status, set) = (self.status, self.set);
+        Row { status, set, sums }
+    }
+}
+
+/// `flags` are Envoy's response flags, separated by commas.
+fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
+    let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
+    let (number, _sent) = grpc_field.rsplit_once('=').unwrap_or_default();
+    let grpc = number.trim_start_matches('=').parse().ok();
+    let status = grpc
+        .filter(|_| code == 200)
+        .map_or(Status::http(code), Status::grpc);
+    // Envoy gives UNKNOWN to a gRPC response that has no status yet.
+    let is_unfinished = (200..300).contains(&code) && matches!(grpc, None | Some(2));
+    match status.outcome() {
+        // Either side can close a WebSocket.
+        _ if code == 101 => status,
+        Outcome::Failure if has(&["UF", "UH", "UO", "NC"]) => Status::NO_INSTANCE,
+        _ if has(&["UT"]) => Status::TIMEOUT,
+        _ if is_unfinished && has(&["UC", "UR", "UPE"]) => Status::BROKEN,
+        Outcome::Failure if has(&["UC", "UR", "UPE"]) => Status::RESET,
+        _ if is_unfinished && has(&["DC", "DR", "DPE", "SI"]) => Status::STREAM_CLOSED,
+        // Any visitor can send a gRPC request to a web page. That is no failure of the instance.
+        _ if code == 200 && grpc_field == "2=" => Status::CLIENT_ERROR,
+        _ => status,
+    }
+}

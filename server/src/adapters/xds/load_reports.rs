@@ -1,0 +1,140 @@
+//! Receives the load reports of xDS clients.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::Stream;
+use tonic::{Status, Streaming};
+use trimtab_load::dependencies::Source;
+use trimtab_proto::xds::load_stats::v3::{LoadStatsRequest, LoadStatsResponse};
+use trimtab_tls::Identity;
+
+use super::load_reader::LoadReader;
+use super::session::SharedState;
+use crate::adapters::xds::node_info::ClientInfo;
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::connected::ConnectionId;
+use crate::callers::reports::report_limit::{REPORT_INTERVAL, ReportLimit};
+use crate::convert;
+
+const CLUSTERS_MAX: usize = 16_384;
+
+/// Load reporting stream of one client. The only response configures the reports.
+#[derive(Debug)]
+pub(super) struct LoadReports {
+    shared: SharedState,
+    client: Arc<ClientConnection>,
+    requests: Streaming<LoadStatsRequest>,
+    /// Set after the first request.
+    reporter: Option<Reporter>,
+    report_limit: ReportLimit,
+}
+
+#[derive(Debug)]
+struct Reporter {
+    connection: ConnectionId,
+    reader: LoadReader,
+    source: Source,
+}
+
+impl Drop for LoadReports {
+    fn drop(&mut self) {
+        if let Some(reporter) = &self.reporter {
+            let now = self.shared.started.elapsed();
+            self.shared
+                .callers
+                .broke(now, reporter.connection, self.client.identity());
+        }
+    }
+}
+
+impl LoadReports {
+    pub(super) fn new(
+        shared: SharedState,
+        client: Arc<ClientConnection>,
+        requests: Streaming<LoadStatsRequest>,
+    ) -> LoadReports {
+        LoadReports {
+            shared,
+            client,
+            requests,
+            reporter: None,
+            report_limit: ReportLimit::default(),
+        }
+    }
+
+    /// Adds a report to the load. Clients omit clusters without calls.
+    fn add(&mut self, now: Duration, request: &LoadStatsRequest) -> Result<(), Status> {
+        if request.cluster_stats.len() > CLUSTERS_MAX {
+            return Err(Status::invalid_argument(format!(
+                "a load report has at most {CLUSTERS_MAX} clusters"
+            )));
+        }
+        let shared = &self.shared;
+        let reporter = match &mut self.reporter {
+            Some(reporter) => reporter,
+            none => none.insert(Reporter::connect(shared, &self.client, request)?),
+        };
+        let latest = |service: &_| shared.views.latest(service);
+        let report = reporter.reader.read(&request.cluster_stats, latest);
+        let identity = self.client.identity().map(Identity::as_str);
+        shared
+            .reports
+            .count_dependencies(now, &reporter.source, &report.loads);
+        shared.reports.report(now, identity, report.loads);
+        shared
+            .callers
+            .replace_in_flight(reporter.connection, report.in_flight);
+        Ok(())
+    }
+}
+
+impl Stream for LoadReports {
+    type Item = Result<LoadStatsResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(report) = ready!(Pin::new(&mut self.requests).poll_next(context)?) else {
+            return Poll::Ready(None);
+        };
+        let now = self.shared.started.elapsed();
+        if !self.report_limit.allows(now) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let is_first = self.reporter.is_none();
+        if let Err(refused) = self.add(now, &report) {
+            return Poll::Ready(Some(Err(refused)));
+        }
+        if is_first {
+            return Poll::Ready(Some(Ok(LoadStatsResponse {
+                load_reporting_interval: Some(convert::duration(REPORT_INTERVAL)),
+                send_all_clusters: true,
+            })));
+        }
+        // Other tasks run before the next report.
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+}
+
+impl Reporter {
+    /// Registers the client after its first report.
+    fn connect(
+        shared: &SharedState,
+        connection: &ClientConnection,
+        report: &LoadStatsRequest,
+    ) -> Result<Reporter, Status> {
+        let client = ClientInfo::of(report.node.clone().unwrap_or_default());
+        let client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        // Several processes can have the same node id.
+        let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
+        let name = connection.own_id(&client.name);
+        Ok(Reporter {
+            reader: LoadReader::of(&client),
+            source: connection.source_of_calls(&client.part_of),
+            connection: shared.callers.connect_reporter(id, name, client.kind),
+        })
+    }
+}

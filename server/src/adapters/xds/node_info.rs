@@ -1,0 +1,193 @@
+//! Identifies an xDS client by the `node` of its first request (pure).
+
+use std::collections::BTreeMap;
+
+use prost_types::Value;
+use prost_types::value::Kind;
+use trimtab_proto::eureka::CALLER_KIND;
+use trimtab_proto::xds::discovery::v3::Node;
+use trimtab_proto::xds::discovery::v3::node::UserAgentVersionType;
+use trimtab_registry::printable::{chosen_name, shortened};
+
+use crate::adapters::xds::edge_config::{EdgeConfig, text};
+use crate::adapters::xds::error::XdsError;
+use crate::adapters::xds::upstream_tls::CertificateSource;
+use crate::callers::connected::DNS;
+use crate::callers::program::Program;
+
+/// Maximum length of the name and version of a program.
+const KIND_LENGTH_MAX: usize = 64;
+
+/// Maximum length of the path in `trimtab.certificates`. Each cluster that is sent to the client
+/// has it twice.
+const PATH_BYTES_MAX: usize = 256;
+
+/// More than the names of a service and a group have.
+const PART_OF_BYTES_MAX: usize = 256;
+
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct ClientInfo {
+    /// The node id. Several processes can have the same.
+    pub name: String,
+    /// Program and version, such as `envoy 1.40.0`.
+    pub kind: String,
+    pub program: Program,
+    /// The zone of its locality. May be empty.
+    pub zone: String,
+    /// `trimtab.part_of` in the node metadata, as in `trimtab.v1.Hello`.
+    pub part_of: String,
+    /// Settings for an Envoy at the edge.
+    pub edge: EdgeConfig,
+    /// `trimtab.certificates` in the node metadata: `provider`, or a directory. `None`: the client
+    /// calls instances without TLS.
+    pub certificates: Option<CertificateSource>,
+}
+
+impl ClientInfo {
+    /// Reads the node of a request.
+    pub fn of(node: Node) -> Result<ClientInfo, XdsError> {
+        let version = match node.user_agent_version_type {
+            Some(UserAgentVersionType::UserAgentVersion(version)) => version,
+            Some(UserAgentVersionType::UserAgentBuildVersion(build)) => {
+                let version = build.version.unwrap_or_default();
+                let (major, minor) = (version.major_number, version.minor_number);
+                format!("{major}.{minor}.{}", version.patch)
+            }
+            None => String::new(),
+        };
+        let kind = format!("{} {version}", node.user_agent_name);
+        // It cannot look like an identity.
+        let is_kept =
+            |character: &char| character.is_ascii_alphanumeric() || " ._-".contains(*character);
+        let kind: String = kind.chars().filter(is_kept).take(KIND_LENGTH_MAX).collect();
+        let mut kind = kind.trim().to_owned();
+        // These values mark Trimtab's own clients, DNS and Eureka.
+        if kind.is_empty() || kind == DNS || kind == CALLER_KIND {
+            kind = "xDS client".to_owned();
+        }
+        let said = node
+            .metadata
+            .and_then(|mut metadata| metadata.fields.remove("trimtab"));
+        let fields = match said.map(|value| value.kind) {
+            None => BTreeMap::new(),
+            Some(Some(Kind::StructValue(said))) => said.fields,
+            Some(_) => return Err(XdsError::metadata("trimtab", "must be an object")),
+        };
+        Ok(ClientInfo {
+            name: chosen_name(&node.id),
+            program: Program::of(&kind),
+            kind,
+            zone: chosen_name(&node.locality.unwrap_or_default().zone),
+            part_of: match fields.get("part_of").and_then(|value| value.kind.as_ref()) {
+                Some(Kind::StringValue(text)) => shortened(text, PART_OF_BYTES_MAX),
+                _ => String::new(),
+            },
+            edge: EdgeConfig::of(&fields)?,
+            certificates: fields.get("certificates").map(certificates).transpose()?,
+        })
+    }
+
+    pub fn is_envoy(&self) -> bool {
+        self.program.is_envoy()
+    }
+}
+
+fn certificates(value: &Value) -> Result<CertificateSource, XdsError> {
+    match text(value) {
+        Some("provider") => Ok(CertificateSource::Provider),
+        Some(directory) if directory.starts_with('/') && directory.len() <= PATH_BYTES_MAX => {
+            Ok(CertificateSource::Secrets(directory.to_owned()))
+        }
+        _ => {
+            let rule = "must be \"provider\" for gRPC clients, or for Envoy an absolute path of at most 256 bytes";
+            Err(XdsError::metadata("trimtab.certificates", rule))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_types::{ListValue, Struct};
+    use trimtab_proto::xds::discovery::v3::{BuildVersion, SemanticVersion};
+
+    use super::*;
+    use crate::adapters::xds::names::SERVICES_MAX;
+
+    fn value(kind: Kind) -> Value {
+        Value { kind: Some(kind) }
+    }
+
+    fn string(text: &str) -> Value {
+        value(Kind::StringValue(text.to_owned()))
+    }
+
+    fn node(fields: &[(&str, Value)]) -> Node {
+        let fields = fields
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), value.clone()));
+        let said = value(Kind::StructValue(Struct {
+            fields: fields.collect(),
+        }));
+        let version = SemanticVersion {
+            major_number: 1,
+            minor_number: 40,
+            patch: 0,
+        };
+        let build = BuildVersion {
+            version: Some(version),
+        };
+        Node {
+            id: "edge-1".to_owned(),
+            user_agent_name: "envoy".to_owned(),
+            user_agent_version_type: Some(UserAgentVersionType::UserAgentBuildVersion(build)),
+            metadata: Some(Struct {
+                fields: [("trimtab".to_owned(), said)].into(),
+            }),
+            ..Node::default()
+        }
+    }
+
+    #[test]
+    fn edge_settings_are_read_from_node_metadata() {
+        let services = value(Kind::ListValue(ListValue {
+            values: vec![string("catalog")],
+        }));
+        let listen = string("127.0.0.1:8080");
+        let client = ClientInfo::of(node(&[("services", services), ("listen", listen)]));
+        let client = client.expect("valid");
+        assert_eq!(
+            (client.name.as_str(), client.kind.as_str()),
+            ("edge-1", "envoy 1.40.0")
+        );
+        assert_eq!(client.edge.services.len(), 1);
+        assert_eq!(client.edge.listen, "127.0.0.1:8080".parse().ok());
+    }
+
+    #[test]
+    fn reserved_program_names_are_replaced() {
+        for name in ["", " ", DNS, "DNS\n"] {
+            let node = Node {
+                user_agent_name: name.to_owned(),
+                ..Node::default()
+            };
+            assert_eq!(ClientInfo::of(node).expect("valid").kind, "xDS client");
+        }
+    }
+
+    #[test]
+    fn invalid_metadata_is_refused_with_the_field() {
+        let refused = |key, value| {
+            ClientInfo::of(node(&[(key, value)]))
+                .expect_err("invalid")
+                .to_string()
+        };
+        assert!(refused("listen", string("8080")).contains("trimtab.listen"));
+        assert!(refused("services", string("catalog")).contains("trimtab.services"));
+        let services = vec![string("catalog"); SERVICES_MAX + 1];
+        let services = value(Kind::ListValue(ListValue { values: services }));
+        assert!(refused("services", services).contains("at most 1024 names"));
+        assert!(refused("sticky_cookie", string("a\"b")).contains("trimtab.sticky_cookie"));
+        assert!(refused("group_names", string("no")).contains("trimtab.group_names"));
+        assert!(refused("certificates", string("file")).contains("trimtab.certificates"));
+    }
+}

@@ -1,0 +1,171 @@
+//! Builds listeners (LDS).
+
+use std::net::SocketAddr;
+
+use prost::Message;
+use prost_types::value::Kind;
+use prost_types::{ListValue, Struct};
+use serde_json::{Value, json};
+use trimtab_proto::xds::v1::{
+    ApiListener, Filter, FilterChain, HttpConnectionManager, Listener, Rds, TypedStruct,
+};
+
+use super::{Resource, address, http_options, matchers, same_stream, sticky};
+use crate::adapters::xds::call_stats::config::{self as call_stats, extension};
+use crate::adapters::xds::edge_config::EdgeConfig;
+use crate::adapters::xds::names::{EDGE_ROUTE, Type};
+
+const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router";
+const CONNECTION_MANAGER: &str = "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
+const TYPED_STRUCT: &str = "type.googleapis.com/xds.type.v3.TypedStruct";
+
+/// Name of the listener for an Envoy at the edge.
+pub const EDGE_LISTENER: &str = "trimtab-edge";
+
+/// Name of a gateway's listener for an ingress.
+const INGRESS_LISTENER: &str = "trimtab-ingress";
+
+/// The listener that a gRPC client requests for `xds:///NAME`.
+pub fn listener(name: &str, route: &str) -> Resource {
+    let manager = connection_manager(route);
+    Resource::new(
+        Type::Listener,
+        &Listener {
+            name: name.to_owned(),
+            api_listener: Some(ApiListener {
+                api_listener: Some(manager),
+            }),
+            ..Listener::default()
+        },
+    )
+}
+
+/// The listeners of an Envoy, with their names. Both use the route with all its services.
+pub fn edge_listeners(edge: &EdgeConfig) -> impl Iterator<Item = (&'static str, Resource)> {
+    let main = (edge.listen).map(|listen| (EDGE_LISTENER, listen, edge_manager(edge)));
+    let ingress =
+        (edge.ingress_listen).map(|listen| (INGRESS_LISTENER, listen, ingress_manager(edge)));
+    let all = main.into_iter().chain(ingress);
+    all.map(|(name, listen, manager)| (name, socket_listener(name, listen, &manager)))
+}
+
+fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource {
+    let manager = TypedStruct {
+        type_url: CONNECTION_MANAGER.to_owned(),
+        value: Some(to_struct(manager)),
+    };
+    let filter = Filter {
+        name: "http".to_owned(),
+        typed_config: Some(prost_types::Any {
+            type_url: TYPED_STRUCT.to_owned(),
+            value: manager.encode_to_vec(),
+        }),
+    };
+    Resource::new(
+        Type::Listener,
+        &Listener {
+            name: name.to_owned(),
+            address: Some(address(listen)),
+            filter_chains: vec![FilterChain {
+                filters: vec![filter],
+            }],
+            api_listener: None,
+        },
+    )
+}
+
+/// Marks each request before Envoy chooses its route, so that the internal hosts can refuse it.
+fn ingress_manager(edge: &EdgeConfig) -> Value {
+    let mut manager = edge_manager(edge);
+    let mark = json!({ "append": {
+        "header": { "key": matchers::INGRESS_HEADER, "value": "true" },
+        "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
+    } });
+    manager["early_header_mutation_extensions"] = json!([extension(
+        "envoy.http.early_header_mutation.header_mutation",
+        "http.early_header_mutation.header_mutation.v3.HeaderMutation",
+        json!({ "mutations": [mark] }),
+    )]);
+    manager
+}
+
+/// The filter of the listener [`EDGE_LISTENER`], for a listener in a bootstrap.
+pub fn edge_filter(edge: &EdgeConfig) -> Value {
+    let mut manager = edge_manager(edge);
+    manager["@type"] = json!(CONNECTION_MANAGER);
+    json!({ "name": "http", "typed_config": manager })
+}
+
+fn edge_manager(edge: &EdgeConfig) -> Value {
+    let mut manager = http_options::downstream();
+    let mut filters = Vec::from_iter(edge.sticky.iter().map(|_| sticky::filter()));
+    if edge.exports_calls {
+        filters.push(call_stats::filter(edge));
+        manager["access_log"] = json!(call_stats::loggers(edge));
+        manager["access_log_options"] = json!({ "access_log_flush_interval": "1s" });
+    }
+    filters.push(extension(
+        "router",
+        "filters.http.router.v3.Router",
+        json!({}),
+    ));
+    if edge.namespace.is_some() {
+        // Callers leave a Pod that terminates only when they connect again. The chart's preStop
+        // sleep is longer.
+        manager["common_http_protocol_options"]["max_connection_duration"] = json!("20s");
+        manager["http1_safe_max_connection_duration"] = json!(true);
+    }
+    manager["http_filters"] = json!(filters);
+    manager["xff_num_trusted_hops"] = json!(edge.trusted_proxies);
+    manager["stat_prefix"] = json!(EDGE_ROUTE);
+    manager["rds"] = json!({
+        "route_config_name": EDGE_ROUTE,
+        "config_source": { "resource_api_version": "V3", "ads": {} },
+    });
+    manager
+}
+
+fn connection_manager(route: &str) -> prost_types::Any {
+    let router = Filter {
+        name: "router".to_owned(),
+        typed_config: Some(prost_types::Any {
+            type_url: ROUTER.to_owned(),
+            value: Vec::new(),
+        }),
+    };
+    let manager = HttpConnectionManager {
+        http_filters: vec![router],
+        stat_prefix: route.to_owned(),
+        rds: Some(Rds {
+            config_source: Some(same_stream()),
+            route_config_name: route.to_owned(),
+        }),
+    };
+    prost_types::Any {
+        type_url: CONNECTION_MANAGER.to_owned(),
+        value: manager.encode_to_vec(),
+    }
+}
+
+pub(super) fn to_struct(object: &Value) -> Struct {
+    let fields = object.as_object().into_iter().flatten();
+    Struct {
+        fields: fields
+            .map(|(name, value)| (name.clone(), to_value(value)))
+            .collect(),
+    }
+}
+
+fn to_value(value: &Value) -> prost_types::Value {
+    let kind = match value {
+        Value::Null => Kind::NullValue(0),
+        Value::Bool(flag) => Kind::BoolValue(*flag),
+        Value::Number(number) => Kind::NumberValue(number.as_f64().unwrap_or_default()),
+        Value::String(text) => Kind::StringValue(text.clone()),
+        Value::Array(all) => Kind::ListValue(ListValue {
+            values: all.iter().map(to_value).collect(),
+        }),
+        Value::Object(_) => Kind::StructValue(to_struct(value)),
+    };
+    kind.into()
+}

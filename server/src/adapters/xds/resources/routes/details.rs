@@ -1,0 +1,67 @@
+//! Switches on the Lua filter that reports the details of calls, on the routes that need it.
+//!
+//! The filter is disabled in the listener, because a change of the listener would drain its
+//! connections.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use serde_json::{Value, json};
+use trimtab_proto::xds::v1::header_matcher::HeaderMatchSpecifier;
+use trimtab_proto::xds::v1::{LuaPerRoute, Route};
+
+use super::Host;
+use crate::adapters::xds::call_stats::config::FILTER;
+use crate::adapters::xds::names::{self, Chosen};
+use crate::adapters::xds::resources::listeners::to_struct;
+use crate::adapters::xds::resources::{LUA_PER_ROUTE, matchers};
+use crate::adapters::xds::routing::Details;
+
+/// Changes the routes of one virtual host.
+pub(super) fn add(routes: &mut Vec<Route>, host: Host<'_>) {
+    if host.routing.details != Details::None {
+        routes.iter_mut().for_each(|route| enable(route, host));
+        return;
+    }
+    // The status of gRPC-web is in the body, so these calls always need the filter.
+    let prefix = HeaderMatchSpecifier::PrefixMatch("application/grpc-web".to_owned());
+    let is_web = matchers::header("content-type", prefix).headers;
+    let mut for_web = routes.clone();
+    for route in &mut for_web {
+        enable(route, host);
+        (route.r#match.get_or_insert_default().headers).extend(is_web.clone());
+    }
+    routes.splice(0..0, for_web);
+}
+
+fn enable(route: &mut Route, host: Host<'_>) {
+    // The scripts keep the services apart by this name.
+    host.service.clone_into(&mut route.name);
+    route.typed_per_filter_config = config(&json!({}));
+    let Details::Samples { canary } = &host.routing.details else {
+        return;
+    };
+    let splits = route.route.iter_mut();
+    let splits = splits.flat_map(|action| &mut action.weighted_clusters);
+    for cluster in splits.flat_map(|split| &mut split.clusters) {
+        if let Some((_, group)) = names::group(&cluster.name)
+            && names::chosen(&cluster.name) == Chosen::ByWeight
+        {
+            let context = json!({ "canary": canary.as_str(), "is_canary": group == *canary });
+            cluster.typed_per_filter_config = config(&context);
+        }
+    }
+}
+
+/// The script reads `context` with `filterContext`.
+fn config(context: &Value) -> BTreeMap<String, prost_types::Any> {
+    let config = LuaPerRoute {
+        source_code: None,
+        filter_context: Some(to_struct(context)),
+    };
+    let config = prost_types::Any {
+        type_url: LUA_PER_ROUTE.to_owned(),
+        value: config.encode_to_vec(),
+    };
+    BTreeMap::from([(FILTER.to_owned(), config)])
+}

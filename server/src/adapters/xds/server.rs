@@ -1,0 +1,279 @@
+//! The xDS server. Its port is closed until the replica has caught up, and at times while there is
+//! no leader.
+//!
+//! xDS clients trust every response: a service that is missing in it is deleted, and its calls
+//! fail. So a replica that has not caught up does not listen.
+//!
+//! xDS clients also stay connected as long as they can. A replica without a leader may have old
+//! weights. It closes all connections and the port for 10 s, so that clients connect to another
+//! replica. Then it serves for 50 s, for clients that reach no other replica, and repeats this
+//! until there is a leader. While only other replicas can serve, the port stays closed.
+
+use std::future::ready;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use futures_util::{StreamExt, TryStreamExt};
+use http::{Request, Response};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::runtime::Handle;
+use tokio::time::{sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tower::service_fn;
+use tracing::{info, warn};
+use trimtab_load::dependencies::Source;
+use trimtab_proto::xds::v1::ExportMetricsServiceRequest;
+use trimtab_tls::Identity;
+
+use super::call_stats::reader;
+use super::codec;
+use super::load_reports::LoadReports;
+use super::session::{Session, SharedState};
+use crate::adapters::xds::call_stats::config::{GATEWAY, PART_OF_HEADER};
+use crate::adapters::xds::snapshot_cache::SnapshotCache;
+use crate::api::Parts;
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::Callers;
+use crate::net::admission::limits::BACKLOG;
+use crate::net::admission::quota::{Permit, Resource};
+use crate::net::bind::bind;
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
+use crate::raft::health::Health;
+use crate::raft::serving::Serving;
+use crate::tasks::joined;
+
+const CLOSES_WITHIN: Duration = Duration::from_secs(2);
+
+/// Interval between two attempts to bind the address.
+const BIND_AGAIN_AFTER: Duration = Duration::from_millis(200);
+
+/// How long the port stays closed. gRPC reconnects after about 1, 3, 5 and 9 s.
+const CLOSED_FOR: Duration = Duration::from_secs(10);
+
+/// How long a replica without a leader serves before it closes the port again.
+const SERVED_FOR: Duration = Duration::from_secs(50);
+
+/// A bound address that does not listen yet.
+#[derive(Debug)]
+pub struct XdsServer {
+    address: SocketAddr,
+    socket: TcpSocket,
+}
+
+impl XdsServer {
+    /// Binds the address without listening.
+    pub fn bind(address: SocketAddr) -> io::Result<XdsServer> {
+        let socket = bind(address)?;
+        let address = socket.local_addr()?;
+        Ok(XdsServer { address, socket })
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    pub(crate) async fn run(self, acceptor: Acceptor, parts: Parts) {
+        let (address, stop) = (self.address, parts.cluster.stop.clone());
+        let mut bound = Some(self);
+        stop.run_until_cancelled(caught_up(&parts)).await;
+        while !stop.is_cancelled() {
+            let opened = match bound.take() {
+                Some(bound) => Ok(bound),
+                None => XdsServer::bind(address),
+            };
+            match opened.and_then(|bound| bound.socket.listen(BACKLOG)) {
+                Ok(listener) => {
+                    info!(%address, "xDS clients can connect");
+                    open(listener, acceptor.clone(), &parts).await;
+                }
+                Err(error) => {
+                    warn!(%address, %error, "cannot listen for xDS clients; trying again");
+                    sleep(BIND_AGAIN_AFTER).await;
+                    continue;
+                }
+            }
+            if parts.cluster.is_cut_off() && !stop.is_cancelled() {
+                info!(%address, "no leader: closed for {CLOSED_FOR:?}, so that xDS clients look for another replica");
+                let has_leader = parts
+                    .cluster
+                    .raft
+                    .wait_for_health(|health| !health.is_cut_off());
+                stop.run_until_cancelled(timeout(CLOSED_FOR, has_leader))
+                    .await;
+            }
+            stop.run_until_cancelled(until_serving(&parts, true)).await;
+        }
+    }
+}
+
+/// Waits until this replica may serve views.
+async fn caught_up(parts: &Parts) {
+    if let Some(at) = parts.cluster.settles_at {
+        sleep_until(at).await;
+    }
+    let mut status = parts.cluster.raft.status();
+    if status.wait_for(|status| status.caught_up).await.is_err() {
+        // Raft has stopped, and the replica is stopping.
+        parts.cluster.stop.cancelled().await;
+    }
+}
+
+/// Waits until this replica can serve, or until it cannot.
+async fn until_serving(parts: &Parts, can_serve: bool) {
+    let is_so = |health: &Health| (health.serving == Serving::Yes) == can_serve;
+    parts.cluster.raft.wait_for_health(is_so).await;
+}
+
+/// Waits until clients should connect to another replica: this one lost the leader, or has served
+/// for [`SERVED_FOR`] without one. Never returns for a single replica.
+async fn should_close(parts: &Parts) {
+    let handle = &parts.cluster.raft;
+    loop {
+        if parts.cluster.is_cut_off() {
+            let is_back = handle.wait_for_health(|health| !health.is_cut_off());
+            let _ = timeout(SERVED_FOR, is_back).await;
+        } else {
+            handle.wait_for_health(Health::is_cut_off).await;
+        }
+        if parts.cluster.is_cut_off() && !parts.cluster.peers.ids().is_empty() {
+            return;
+        }
+    }
+}
+
+/// Serves until the port should close.
+async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
+    let closing = CancellationToken::new();
+    let snapshots = Arc::new(SnapshotCache::default());
+    let service = Service {
+        callers: Arc::clone(&parts.callers),
+        closing: closing.clone(),
+        shared: SharedState {
+            started: parts.cluster.started,
+            new_until: parts.cluster.new_until,
+            views: Arc::clone(&parts.callers.views),
+            callers: Arc::clone(&parts.callers.connected),
+            reports: Arc::clone(&parts.callers.reports),
+            snapshots: Arc::clone(&snapshots),
+            failing: parts.monitor.failing.subscribe(),
+        },
+    };
+    let answer = service_fn(move |request: Request<axum::body::Body>| {
+        let answered = service.answer(request.map(Body::new));
+        ready(Ok(answered.unwrap_or_else(Status::into_http)))
+    });
+    let routes = Routes::from(Router::new().fallback_service(answer));
+    let runtime = Handle::current();
+    let server = acceptor.serve(listener, Port::Xds, routes, runtime, closing.clone());
+    let mut server = tokio::spawn(server);
+    tokio::select! {
+        result = &mut server => {
+            joined(result);
+            return;
+        }
+        () = snapshots.hosts.run() => {}
+        () = should_close(parts) => {}
+        () = until_serving(parts, false) => {}
+        () = parts.cluster.stop.cancelled() => {}
+    }
+    if !parts.cluster.stop.is_cancelled() {
+        parts.callers.poller.closing_xds_port();
+    }
+    closing.cancel();
+    if timeout(CLOSES_WITHIN, &mut server).await.is_err() {
+        server.abort();
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Service {
+    shared: SharedState,
+    callers: Arc<Callers>,
+    closing: CancellationToken,
+}
+
+impl Service {
+    /// Returns when a stream of this client must end.
+    fn end_of_stream(&self, client: &ClientConnection) -> impl Future<Output = ()> + use<> {
+        let (closing, leaving) = (self.closing.clone(), client.leaving.clone());
+        async move {
+            tokio::select! {
+                () = closing.cancelled() => {}
+                () = leaving.cancelled() => {}
+            }
+        }
+    }
+
+    fn count(
+        &self,
+        client: &ClientConnection,
+        part_of: &str,
+        export: &ExportMetricsServiceRequest,
+    ) {
+        let (shared, now) = (&self.shared, self.shared.started.elapsed());
+        let latest = |service: &_| shared.views.latest(service);
+        let report = reader::read(now, export, &mut shared.reports.hang_limits.lock(), latest);
+        if client.is_gateway() && part_of == GATEWAY {
+            let origins = Vec::from_iter(report.origins.iter().map(|((host, service), calls)| {
+                let release = self.callers.release_at(*host);
+                (
+                    Source {
+                        is_verified: release.is_some(),
+                        release,
+                    },
+                    service,
+                    *calls,
+                )
+            }));
+            let origins = origins
+                .iter()
+                .map(|(source, service, calls)| (source, *service, *calls));
+            shared.reports.add_dependencies(now, origins);
+        } else {
+            shared
+                .reports
+                .count_dependencies(now, &client.source_of_calls(part_of), &report.loads);
+        }
+        shared
+            .reports
+            .report(now, client.identity().map(Identity::as_str), report.loads);
+        shared.callers.set_long_calls(now, report.in_flight);
+    }
+
+    fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let client = ClientConnection::of(request.extensions())?;
+        let (shared, until) = (self.shared.clone(), self.end_of_stream(&client));
+        let (head, body) = request.into_parts();
+        match head.uri.path().rsplit('/').next() {
+            Some("StreamAggregatedResources") => {
+                let permit = Permit::for_stream(&head.extensions, Resource::Subscriptions);
+                let session = Session::new(shared, client, permit, codec::discovery_requests(body));
+                Ok(codec::responses(session.responses().take_until(until)))
+            }
+            Some("StreamLoadStats") => {
+                let reports = LoadReports::new(shared, client, codec::load_reports(body));
+                Ok(codec::responses(reports.take_until(until)))
+            }
+            Some("Export") => {
+                let service = self.clone();
+                let part_of = head
+                    .headers
+                    .get(PART_OF_HEADER)
+                    .and_then(|value| value.to_str().ok());
+                let part_of = part_of.unwrap_or_default().to_owned();
+                let done = codec::exports(body)
+                    .take(1)
+                    .map_ok(move |export| service.count(&client, &part_of, &export));
+                Ok(codec::responses(done.take_until(until)))
+            }
+            _ => Err(Status::unimplemented("this port serves only xDS")),
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! State of one service on one xDS stream: what was sent, and which clusters the client may still
+//! call (pure).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use trimtab_registry::limits::GROUPS_MAX;
+
+use super::resources::{self, ClusterPolicy, Resource};
+use crate::adapters::xds::routing::Routing;
+use crate::adapters::xds::snapshot::ServiceSnapshot;
+use crate::adapters::xds::subscription::TypeSubscription;
+
+/// How long to keep the last endpoints when the registry says that there are none. As in the client
+/// crate, the registry may be wrong.
+pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(60);
+
+/// How long to wait for calls that already chose a cluster, before its last instance may leave.
+/// gRPC subscribes to the cluster until these calls are sent or, in some languages, answered.
+pub(super) const DRAIN_TIME: Duration = Duration::from_secs(5);
+
+/// Maximum number of retained clusters of a service. A service can create and remove groups at any
+/// rate.
+const RETAINED_MAX: usize = 2 * GROUPS_MAX;
+
+/// Memory of a retained cluster without its endpoints, in bytes.
+const RETAINED_BYTES: usize = 256;
+
+/// The routing of a snapshot. A stream keeps an old route for long, and the endpoints can have
+/// megabytes.
+#[derive(Clone, Debug)]
+pub(super) struct Route {
+    pub(super) routing: Arc<Routing>,
+    /// The latest revision with the same routing.
+    pub(super) revision: u64,
+}
+
+impl Route {
+    pub(super) fn of(snapshot: &ServiceSnapshot) -> Route {
+        Route {
+            routing: Arc::clone(&snapshot.routing),
+            revision: snapshot.revision,
+        }
+    }
+
+    fn routes_to(&self, cluster: &str) -> bool {
+        self.routing.clusters().contains(cluster)
+    }
+}
+
+/// A cluster that has no endpoints any more but that the client may still call.
+#[derive(Debug)]
+pub(super) struct RetainedCluster {
+    /// Its last endpoints. `None` if the client got it on another stream.
+    pub(super) resource: Option<Arc<Resource>>,
+    policy: ClusterPolicy,
+    /// Time until which to wait for calls that already chose the cluster.
+    sent_by: Option<Duration>,
+}
+
+/// Changes that were not handled yet.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pub(super) any: bool,
+    /// Clusters were added or removed, also in the route.
+    pub(super) clusters: bool,
+    /// The clusters whose policy has changed.
+    pub(super) replaced: BTreeSet<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ServiceState {
+    /// Whether the service was read at least once.
+    pub(super) is_known: bool,
+    /// The latest snapshot. `None` if the service does not exist.
+    pub(super) snapshot: Option<Arc<ServiceSnapshot>>,
+    pub(super) changes: Changes,
+    /// A snapshot without callable endpoints, which is not applied yet, and its time.
+    pending_outage: Option<(Duration, Option<Arc<ServiceSnapshot>>)>,
+    /// Clusters that the client may still call because of an older route.
+    pub(super) retained: BTreeMap<String, RetainedCluster>,
+    /// The newest route that may be sent: the client has its clusters.
+    pub(super) sendable: Option<Route>,
+    pub(super) last_sent: Option<Route>,
+    pub(super) acked: Option<Route>,
+    /// Whether the client acknowledged any route of this stream.
+    pub(super) has_route: bool,
+    /// Whether the client calls this service, so that its acks count.
+    pub(super) is_called: bool,
+    pub(super) confirmed: u64,
+}
+
+impl ServiceState {
+    /// Updates the service. `snapshot` is `None` if the service is not registered.
+    pub(super) fn update(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
+        let snapshot = snapshot.filter(|snapshot| !snapshot.routing.weights.is_empty());
+        self.is_known = true;
+        let is_callable = |snapshot: &Option<Arc<ServiceSnapshot>>| {
+            snapshot
+                .as_ref()
+                .is_some_and(|snapshot| snapshot.is_callable)
+        };
+        let is_final = self.has_reused_address(snapshot.as_deref())
+            || self.forbids_a_group(snapshot.as_deref())
+            || self.changes_rules(snapshot.as_deref());
+        if is_callable(&snapshot) || !is_callable(&self.snapshot) || is_final {
+            self.pending_outage = None;
+            self.apply(now, snapshot);
+        } else {
+            let since = self.pending_outage.take().map_or(now, |(since, _)| since);
+            self.pending_outage = Some((since, snapshot));
+        }
+    }
+
+    /// Whether another process registered the address of an instance since the current snapshot.
+    /// Calls would reach that process.
+    fn has_reused_address(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
+        let before = self
+            .snapshot
+            .as_ref()
+            .map_or(0, |snapshot| snapshot.revision);
+        snapshot.is_some_and(|snapshot| snapshot.address_reuse > before)
+    }
+
+    /// Whether an operator has forbidden a group that the client may call now. The registry cannot
+    /// be wrong about that.
+    fn forbids_a_group(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
+        let both = self.snapshot.as_deref().zip(snapshot);
+        both.is_some_and(|(current, next)| {
+            next.forbidden
+                .iter()
+                .any(|group| current.usable.contains(group))
+        })
+    }
+
+    /// Whether an operator has changed the rules. The group of a rule may be the only one that can
+    /// be called.
+    fn changes_rules(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
+        let both = self.snapshot.as_deref().zip(snapshot);
+        both.is_some_and(|(current, next)| current.rules != next.rules)
+    }
+
+    /// Handles timeouts. Returns whether anything changed.
+    pub(super) fn expire(&mut self, now: Duration) -> bool {
+        let mut has_changed = false;
+        for retained in self.retained.values_mut() {
+            has_changed |= retained.sent_by.take_if(|until| now >= *until).is_some();
+        }
+        let is_over = |outage: &mut (Duration, _)| now >= outage.0 + OUTAGE_DELAY;
+        if let Some((_, snapshot)) = self.pending_outage.take_if(is_over) {
+            self.apply(now, snapshot);
+            has_changed = true;
+        }
+        has_changed
+    }
+
+    /// The time of the next timeout.
+    pub(super) fn next_expiry(&self) -> Option<Duration> {
+        let pending_outage = self
+            .pending_outage
+            .iter()
+            .map(|(since, _)| *since + OUTAGE_DELAY);
+        let sent_by = self
+            .retained
+            .values()
+            .filter_map(|retained| retained.sent_by);
+        pending_outage.chain(sent_by).min()
+    }
+
+    /// This stream's part of the memory of its retained clusters. Streams that keep the same
+    /// endpoints share them.
+    pub(super) fn retained_bytes(&self) -> usize {
+        let resources = self
+            .retained
+            .values()
+            .filter_map(|retained| retained.resource.as_ref());
+        let parts =
+            resources.map(|resource| resource.body.value.len() / Arc::strong_count(resource));
+        parts.map(|bytes| RETAINED_BYTES + bytes).sum()
+    }
+
+    /// The policy of a cluster. A retained cluster keeps its last one.
+    pub(super) fn policy(&self, cluster: &str) -> ClusterPolicy {
+        let offered = (self.snapshot.as_ref()).and_then(|snapshot| snapshot.clusters.get(cluster));
+        let retained = self.retained.get(cluster).map(|retained| retained.policy);
+        (retained.or(offered.map(|offered| offered.policy))).unwrap_or_default()
+    }
+
+    /// Adds a cluster that the client got on another stream.
+    pub(super) fn retain_unknown(&mut self, cluster: &str) {
+        self.retained
+            .entry(cluster.to_owned())
+            .or_insert(RetainedCluster {
+                resource: None,
+                policy: ClusterPolicy::default(),
+                sent_by: None,
+            });
+    }
+
+    fn apply(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
+        let has_reused_address = self.has_reused_address(snapshot.as_deref());
+        let next = snapshot.iter().flat_map(|snapshot| &snapshot.clusters);
+        let replaced = next.filter(|(name, next)| next.policy != self.policy(name));
+        let replaced: Vec<String> = replaced.map(|(name, _)| name.clone()).collect();
+        let before = std::mem::replace(&mut self.snapshot, snapshot);
+        let clusters = |snapshot: &Option<Arc<ServiceSnapshot>>| {
+            let clusters = snapshot
+                .iter()
+                .flat_map(|snapshot| snapshot.clusters.keys().cloned());
+            let routed = snapshot
+                .as_ref()
+                .map(|snapshot| snapshot.routing.clusters().clone());
+            (clusters.collect::<Vec<String>>(), routed)
+        };
+        self.changes.any = true;
+        self.changes.clusters |= clusters(&before) != clusters(&self.snapshot);
+        // Without callable endpoints, the newest route has empty clusters.
+        let snapshot = self.snapshot.as_ref();
+        let is_in_use = |name: &String| {
+            let is_callable = |snapshot: &ServiceSnapshot| {
+                snapshot
+                    .clusters
+                    .get(name)
+                    .is_some_and(|cluster| cluster.is_callable)
+            };
+            snapshot.is_some_and(|snapshot| is_callable(snapshot) || snapshot.routes_to(name))
+        };
+        self.retained.retain(|name, _| !is_in_use(name));
+        for (name, endpoints) in before.iter().flat_map(|snapshot| &snapshot.clusters) {
+            if endpoints.is_callable && !is_in_use(name) && self.retained.len() < RETAINED_MAX {
+                let retained = RetainedCluster {
+                    resource: Some(Arc::clone(&endpoints.resource)),
+                    policy: endpoints.policy,
+                    sent_by: Some(now + DRAIN_TIME),
+                };
+                self.retained.insert(name.clone(), retained);
+            }
+        }
+        let replaced = replaced.into_iter();
+        (self.changes.replaced).extend(replaced.filter(|name| !self.retained.contains_key(name)));
+        // A client with `ignore_resource_deletion` would call the instances of a removed service
+        // for ever, also revoked ones.
+        if has_reused_address || self.snapshot.is_none() {
+            for (name, retained) in &mut self.retained {
+                if let Some(resource) = &mut retained.resource {
+                    *resource = Arc::new(resources::no_endpoints(name));
+                }
+            }
+        }
+        let Some(snapshot) = &self.snapshot else {
+            return;
+        };
+        // The sent and the acknowledged route are still current if their routing is.
+        if let Some(last_sent) = &mut self.last_sent
+            && last_sent.routing == snapshot.routing
+        {
+            last_sent.revision = snapshot.revision;
+            if let Some(acked) = &mut self.acked
+                && acked.routing == snapshot.routing
+            {
+                acked.revision = snapshot.revision;
+            }
+        }
+    }
+
+    /// The route to send before the newest one, to a client that needs new clusters announced. It
+    /// routes calls as before, and so keeps the old revision. `None` if no cluster is new.
+    pub(super) fn announcement(
+        &self,
+        routes: &TypeSubscription,
+        endpoints: &TypeSubscription,
+    ) -> Option<Route> {
+        let newest = self.snapshot.as_ref()?;
+        let service = &newest.service;
+        let (routing, revision) = match &self.last_sent {
+            Some(sent) if routes.was_sent(service.as_str()) => {
+                (sent.routing.announcing(&newest.routing)?, sent.revision)
+            }
+            // The client may have a route from another stream. Only its clusters are known here.
+            _ => {
+                let prefix = format!("{service}/");
+                let names = endpoints.names.range::<String, _>(&prefix..);
+                let clusters = names.take_while(|name| name.starts_with(&prefix)).collect();
+                let assumed = newest.routing.restricted_to(&clusters)?;
+                (assumed.announcing(&newest.routing)?, 0)
+            }
+        };
+        let routing = Arc::new(routing);
+        Some(Route { routing, revision })
+    }
+
+    /// Whether the client has acknowledged this route, and no other one is on its way.
+    pub(super) fn uses(&self, route: &Route) -> bool {
+        let both = [&self.last_sent, &self.acked];
+        both.iter()
+            .all(|own| own.as_ref().is_some_and(|own| own.routing == route.routing))
+    }
+
+    /// Allows a route to be sent. Returns whether it changed.
+    pub(super) fn release_route(&mut self, route: Option<Route>) -> bool {
+        let before = std::mem::replace(&mut self.sendable, route);
+        match (&before, &self.sendable) {
+            (Some(before), Some(now)) => before.routing != now.routing,
+            (before, now) => before.is_some() != now.is_some(),
+        }
+    }
+
+    /// Drops clusters that the client can no longer call: no route in use has them, and it does not
+    /// subscribe to them. Returns whether there were any.
+    pub(super) fn drop_unused(&mut self, is_named: impl Fn(&String) -> bool) -> bool {
+        let last_sent = self.last_sent.iter().chain(&self.acked);
+        let routes: Vec<&Route> = last_sent.chain(&self.sendable).collect();
+        let is_routed =
+            |cluster: &String| routes.iter().any(|snapshot| snapshot.routes_to(cluster));
+        // The client may use a route from its earlier stream, which is not known here.
+        let has_older_route = |retained: &RetainedCluster| {
+            !self.has_route && (self.is_called || retained.resource.is_none())
+        };
+        let may_call = |cluster: &String, retained: &RetainedCluster| {
+            is_named(cluster) || is_routed(cluster) || has_older_route(retained)
+        };
+        let before = self.retained.len();
+        self.retained
+            .retain(|cluster, retained| may_call(cluster, retained));
+        self.retained.len() < before
+    }
+
+    /// The newest revision that the client uses completely: the route, its clusters with their
+    /// endpoints, and clusters that earlier calls may still use. 0: none.
+    pub(super) fn acked_revision(
+        &self,
+        clusters: &TypeSubscription,
+        endpoints: &mut TypeSubscription,
+    ) -> u64 {
+        let (Some(acked), Some(snapshot)) = (&self.acked, &self.snapshot) else {
+            return 0;
+        };
+        let mut revision = acked.revision;
+        for name in acked.routing.clusters() {
+            if let Some(newest) = snapshot.clusters.get(name) {
+                endpoints.confirm(name, newest.resource.version, snapshot.revision);
+            }
+            let sent = endpoints.accepted.get(name);
+            let Some(sent) = sent.filter(|_| clusters.has_accepted(name)) else {
+                return 0;
+            };
+            revision = revision.min(sent.revision);
+        }
+        let others = snapshot.clusters.iter().filter(|(name, _)| {
+            let retained = self.retained.get(*name);
+            let is_given_up = retained.is_some_and(|retained| retained.sent_by.is_none());
+            clusters.names.contains(*name) && !acked.routes_to(name) && !is_given_up
+        });
+        for (name, newest) in others {
+            endpoints.confirm(name, newest.resource.version, snapshot.revision);
+            if let Some(sent) = endpoints.accepted.get(name) {
+                revision = revision.min(sent.revision);
+            }
+        }
+        // If the client uses the current snapshot, confirm the pending one too. Then instances that
+        // wait for their callers can leave before the delay is over.
+        let pending_outage = self
+            .pending_outage
+            .as_ref()
+            .and_then(|(_, pending)| pending.as_ref());
+        match pending_outage {
+            Some(pending_outage) if revision == snapshot.revision => pending_outage.revision,
+            _ => revision,
+        }
+    }
+}

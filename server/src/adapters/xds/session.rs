@@ -1,0 +1,406 @@
+//! Connects one xDS stream to views and acks.
+
+use std::collections::{BTreeSet, HashMap};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::{Stream as _, stream};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio_stream::wrappers::WatchStream;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Status, Streaming};
+use tracing::debug;
+use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
+use trimtab_registry::name::ServiceName;
+
+use super::stream::{Action, Stream};
+use crate::adapters::xds::error::XdsError;
+use crate::adapters::xds::snapshot_cache::{CacheLookup, FollowedService, SnapshotCache};
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::connected::{ConnectedCallers, ConnectionId};
+use crate::callers::reports::totals::Reports;
+use crate::callers::views::notifier::Notifier;
+use crate::callers::views::store::{Subscription, Views};
+use crate::net::admission::quota::Permit;
+use crate::sparse_map;
+
+/// Maximum number of changed services that are read before other tasks run.
+const CHANGES_PER_POLL: usize = 64;
+
+/// Maximum number of requests handled before other tasks run. One request can subscribe to 1,024
+/// services.
+const REQUESTS_PER_POLL: usize = 4;
+
+/// How often a stream that cannot send reads the changes of its services.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Data shared by all streams.
+#[derive(Clone, Debug)]
+pub(super) struct SharedState {
+    pub(super) started: Instant,
+    /// Until when the registry counts as new.
+    pub(super) new_until: Option<Instant>,
+    pub(super) views: Arc<Views>,
+    pub(super) callers: Arc<ConnectedCallers>,
+    pub(super) reports: Arc<Reports>,
+    pub(super) snapshots: Arc<SnapshotCache>,
+    /// The services with an alarm about failed calls.
+    pub(super) failing: watch::Receiver<Arc<BTreeSet<ServiceName>>>,
+}
+
+/// An xDS stream. Dropped when the client disconnects.
+pub(super) struct Session {
+    shared: SharedState,
+    client: Arc<ClientConnection>,
+    requests: Streaming<DiscoveryRequest>,
+    stream: Stream,
+    notifier: Arc<Notifier>,
+    services: HashMap<ServiceName, Watched>,
+    /// For the services and resources of the stream.
+    permit: Permit,
+    /// Services with host names, to be updated after each round of lookups.
+    with_host_names: BTreeSet<ServiceName>,
+    lookups: WatchStream<u64>,
+    /// The last value of [`SharedState::failing`] if the client is an Envoy, and its changes.
+    failing: Arc<BTreeSet<ServiceName>>,
+    failing_changes: WatchStream<Arc<BTreeSet<ServiceName>>>,
+    /// Changes of the list of services. Set for clients that want all.
+    service_list: Option<WatchStream<u64>>,
+    connection: Option<ConnectionId>,
+    timer: Pin<Box<Sleep>>,
+    has_ended: bool,
+    /// Why the stream must end at the next poll.
+    error: Option<XdsError>,
+    /// Wakes the task of the stream. That task polls the session only while the client has room for
+    /// a response.
+    waker: Waker,
+}
+
+/// A service of a stream.
+struct Watched {
+    subscription: Subscription,
+    followed: Arc<Mutex<FollowedService>>,
+    /// When its snapshot changes without a new view.
+    expires: Option<Duration>,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if let Some(connection) = self.connection {
+            // The client keeps its last routes and reconnects.
+            let now = self.shared.started.elapsed();
+            self.shared
+                .callers
+                .broke(now, connection, self.client.identity());
+        }
+        self.release();
+    }
+}
+
+impl Session {
+    pub(super) fn new(
+        shared: SharedState,
+        client: Arc<ClientConnection>,
+        permit: Permit,
+        requests: Streaming<DiscoveryRequest>,
+    ) -> Session {
+        let new_until = shared.new_until.unwrap_or(shared.started);
+        Session {
+            with_host_names: BTreeSet::new(),
+            failing: Arc::default(),
+            failing_changes: WatchStream::new(shared.failing.clone()),
+            lookups: WatchStream::from_changes(shared.snapshots.hosts.rounds()),
+            timer: Box::pin(sleep_until(shared.started)),
+            stream: Stream::new(new_until.saturating_duration_since(shared.started)),
+            notifier: Arc::new(Notifier::new(client.address)),
+            shared,
+            client,
+            requests,
+            services: HashMap::new(),
+            permit,
+            service_list: None,
+            connection: None,
+            has_ended: false,
+            error: None,
+            waker: Waker::noop().clone(),
+        }
+    }
+
+    /// The responses of the session. A task keeps it up to date while its client reads nothing.
+    /// Otherwise each such stream would keep another old snapshot in memory.
+    pub(super) fn responses(
+        self,
+    ) -> impl futures_util::Stream<Item = Result<DiscoveryResponse, Status>> {
+        let session = Arc::new(Mutex::new(self));
+        let weak = Arc::downgrade(&session);
+        let refresh = AbortOnDropHandle::new(tokio::spawn(async move {
+            loop {
+                sleep(REFRESH_INTERVAL).await;
+                if let Some(session) = weak.upgrade()
+                    && let Some(mut session) = session.try_lock()
+                {
+                    session.refresh();
+                }
+            }
+        }));
+        stream::poll_fn(move |context| {
+            let _keep = &refresh;
+            let mut session = session.lock();
+            session.waker.clone_from(context.waker());
+            session.poll_next(context)
+        })
+    }
+
+    /// Reads the changes that the task of the stream has not read.
+    fn refresh(&mut self) {
+        if self.has_ended || self.error.is_some() || !self.notifier.has_more() {
+            return;
+        }
+        let waker = self.waker.clone();
+        if let Err(error) = self.read_changes(&mut Context::from_waker(&waker)) {
+            self.release();
+            self.error = Some(error);
+        }
+        waker.wake();
+    }
+
+    /// Frees the memory of the subscriptions.
+    fn release(&mut self) {
+        self.services.clear();
+        self.stream = Stream::default();
+        self.shared.snapshots.evict_unused();
+    }
+
+    /// Handles requests. Returns whether there may be more, or `None` if the client disconnected.
+    fn handle_requests(&mut self, context: &mut Context<'_>) -> Result<Option<bool>, XdsError> {
+        for _ in 0..REQUESTS_PER_POLL {
+            let request = match Pin::new(&mut self.requests).poll_next(context) {
+                Poll::Pending => return Ok(Some(false)),
+                Poll::Ready(Some(Ok(request))) => request,
+                Poll::Ready(Some(Err(status))) => {
+                    return Err(XdsError::Request(
+                        status.code(),
+                        status.message().to_owned(),
+                    ));
+                }
+                Poll::Ready(None) => return Ok(None),
+            };
+            self.stream
+                .handle_request(self.shared.started.elapsed(), request)?;
+            self.count_subscriptions()?;
+            self.connect();
+            self.run_actions();
+        }
+        Ok(Some(true))
+    }
+
+    fn count_subscriptions(&mut self) -> Result<(), XdsError> {
+        Ok(self.permit.resize(self.stream.subscriptions())?)
+    }
+
+    fn connect(&mut self) {
+        if let (None, Some(client)) = (self.connection, self.stream.client()) {
+            // Several processes can have the same node id.
+            let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
+            let kind = client.kind.clone();
+            (self.client).add_use(|| format!("xDS client {} ({kind})", client.name));
+            let name = self.client.own_id(&client.name);
+            let host = self.client.address.ip().to_canonical();
+            let callers = &self.shared.callers;
+            let connection = callers.connect_xds(id, name, kind, host);
+            callers.set_details(
+                connection,
+                &client.zone,
+                self.client.part_of(&client.part_of),
+            );
+            self.connection = Some(connection);
+        }
+        if self.service_list.is_none() && self.stream.wants_registered() {
+            self.service_list = Some(WatchStream::new(self.shared.views.service_list()));
+        }
+    }
+
+    /// Executes the actions that the protocol returned.
+    fn run_actions(&mut self) {
+        let Some(connection) = self.connection else {
+            return;
+        };
+        let callers = &self.shared.callers;
+        for action in self.stream.actions() {
+            match action {
+                Action::Watch(service) => {
+                    let watched = Watched {
+                        subscription: self.shared.views.subscribe(&service, &self.notifier),
+                        followed: self.shared.snapshots.follow(&service),
+                        expires: None,
+                    };
+                    self.services.insert(service, watched);
+                }
+                Action::Unwatch(service) => {
+                    self.services.remove(&service);
+                    self.shared.snapshots.unfollow(&service);
+                    sparse_map::shrink(&mut self.services);
+                    self.with_host_names.remove(&service);
+                    self.notifier.forget(&service);
+                    callers.unsubscribe(connection, &service);
+                }
+                Action::AddCaller(service) => callers.subscribe(connection, service),
+                Action::Ack(service, revision) => {
+                    callers.confirm(connection, &service, revision);
+                }
+                Action::Nack(service, reason) => {
+                    let client = self.stream.client().map(|client| client.name.as_str());
+                    // `trimtab status` tells it. Clients could fill the log.
+                    debug!(%service, client, reason, "an xDS client rejected a response");
+                    callers.refuse(connection, &service, reason);
+                }
+            }
+        }
+    }
+
+    /// Reads services that changed.
+    fn read_changes(&mut self, context: &mut Context<'_>) -> Result<(), XdsError> {
+        let service_list = self.service_list.as_mut().map(Pin::new);
+        if service_list.is_some_and(|list| list.poll_next(context).is_ready()) {
+            let views = &self.shared.views;
+            let namespace = self
+                .stream
+                .client()
+                .and_then(|client| client.edge.namespace.as_ref());
+            let is_served = |service: &_| namespace.is_none_or(|own| views.allows(service, own));
+            let (served, others) = views.services().into_iter().partition(is_served);
+            self.stream.exclude(&others);
+            self.stream.set_registered(served)?;
+            self.count_subscriptions()?;
+            self.run_actions();
+            // The list may have changed again.
+            context.waker().wake_by_ref();
+        }
+        while Pin::new(&mut self.lookups).poll_next(context).is_ready() {
+            let with_host_names = self
+                .with_host_names
+                .iter()
+                .filter_map(|name| self.services.get(name));
+            with_host_names.for_each(|watched| watched.subscription.notify());
+        }
+        while self.stream.client().is_some_and(|client| client.is_envoy())
+            && let Poll::Ready(Some(failing)) =
+                Pin::new(&mut self.failing_changes).poll_next(context)
+        {
+            let changed = failing.symmetric_difference(&self.failing);
+            let changed = changed.filter_map(|name| self.services.get(name));
+            changed.for_each(|watched| watched.subscription.notify());
+            self.failing = failing;
+        }
+        // Services can change faster than their snapshots are built.
+        for _ in 0..CHANGES_PER_POLL {
+            let Some(service) = self.notifier.pop() else {
+                break;
+            };
+            let (Some(watched), Some(client)) =
+                (self.services.get_mut(&service), self.stream.client())
+            else {
+                continue;
+            };
+            let (latest, now) = (watched.subscription.latest(), self.shared.started.elapsed());
+            let moment = (now, self.failing.contains(&service));
+            let has_names =
+                match (self.shared.snapshots).of(&latest, &watched.followed, client, moment) {
+                    CacheLookup::Ready {
+                        snapshot,
+                        has_names,
+                        expires,
+                    } => {
+                        watched.expires = expires;
+                        self.stream.update_service(now, &service, snapshot);
+                        has_names
+                    }
+                    CacheLookup::Pending => true,
+                };
+            if has_names {
+                self.with_host_names.insert(service)
+            } else {
+                self.with_host_names.remove(&service)
+            };
+        }
+        if self.notifier.has_more() {
+            context.waker().wake_by_ref();
+        }
+        self.run_actions();
+        self.count_subscriptions()
+    }
+
+    /// Marks the services whose snapshots have expired as changed, which wakes the task. Returns
+    /// the time of the next expiry.
+    fn expire_snapshots(&mut self, now: Duration) -> Option<Duration> {
+        let expiries = self.services.values_mut().filter_map(|watched| {
+            if watched.expires.take_if(|at| *at <= now).is_some() {
+                watched.subscription.notify();
+            }
+            watched.expires
+        });
+        expiries.min()
+    }
+
+    fn poll_response(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Result<Poll<Option<DiscoveryResponse>>, XdsError> {
+        if let Some(error) = self.error.take() {
+            return Err(error);
+        }
+        self.notifier.set_waker(context);
+        let Some(more) = self.handle_requests(context)? else {
+            return Ok(Poll::Ready(None));
+        };
+        self.read_changes(context)?;
+        loop {
+            let now = self.shared.started.elapsed();
+            let response = self.stream.next(now);
+            self.run_actions();
+            if let Some(response) = response {
+                return Ok(Poll::Ready(Some(response)));
+            }
+            let expiry = self.expire_snapshots(now);
+            let Some(due) = self.stream.due(now).into_iter().chain(expiry).min() else {
+                break;
+            };
+            self.timer.as_mut().reset(self.shared.started + due);
+            if self.timer.as_mut().poll(context).is_pending() {
+                break;
+            }
+        }
+        if more {
+            context.waker().wake_by_ref();
+        }
+        Ok(Poll::Pending)
+    }
+
+    fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<DiscoveryResponse, Status>>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        match self.poll_response(context) {
+            Ok(polled) => polled.map(|response| response.map(Ok)),
+            Err(error) => {
+                self.has_ended = true;
+                self.release();
+                debug!(%error, "an xDS stream was ended");
+                let status = match &error {
+                    XdsError::Request(code, message) => Status::new(*code, message),
+                    XdsError::Metadata(..) => Status::invalid_argument(error.to_string()),
+                    XdsError::Refused(refusal) => Status::from(*refusal),
+                    XdsError::TooMany { .. } => Status::resource_exhausted(error.to_string()),
+                };
+                Poll::Ready(Some(Err(status)))
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Caches the xDS snapshot of each view for all clients.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use dashmap::DashMap;
+use parking_lot::Mutex;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::view::ServiceView;
+
+use crate::adapters::xds::host_resolver::{HostResolver, Resolution};
+use crate::adapters::xds::node_info::ClientInfo;
+use crate::adapters::xds::slow_start::SlowStart;
+use crate::adapters::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
+use crate::callers::program::Feature;
+use crate::callers::views::encoded_view::Published;
+
+/// Stands for all zones in which a service has no instance. It is not a valid zone.
+const ELSEWHERE: &str = "*";
+
+/// Snapshots that are used by a stream.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotCache {
+    /// By service, audience and preferred zone.
+    known: DashMap<(ServiceName, Audience, Option<String>), CachedSnapshot>,
+    services: DashMap<ServiceName, Weak<Mutex<FollowedService>>>,
+    /// Resolves host names of instances.
+    pub(super) hosts: HostResolver,
+}
+
+/// What all snapshots of a service share. It lives while a stream follows the service.
+#[derive(Debug, Default)]
+pub(super) struct FollowedService {
+    slow_start: SlowStart,
+    /// The zones of the instances, and the revision of their view.
+    zones: (u64, BTreeSet<String>),
+}
+
+/// A snapshot and the lookups it is based on.
+#[derive(Debug, Default)]
+struct CachedSnapshot {
+    snapshot: Weak<ServiceSnapshot>,
+    /// The round of lookups for the service. `None` without host names.
+    round: Option<u64>,
+    /// When the next step of a slow start replaces it.
+    expires: Option<Duration>,
+    has_alarm: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum CacheLookup {
+    Ready {
+        /// `None` if the service is not registered.
+        snapshot: Option<Arc<ServiceSnapshot>>,
+        /// Whether it has host names, whose addresses may change.
+        has_names: bool,
+        /// When to look it up again, also without a new view.
+        expires: Option<Duration>,
+    },
+    /// Host names are being resolved.
+    Pending,
+}
+
+impl SnapshotCache {
+    /// The shared state of a service. A stream keeps it while it follows the service.
+    pub(super) fn follow(&self, service: &ServiceName) -> Arc<Mutex<FollowedService>> {
+        let mut known = self.services.entry(service.clone()).or_default();
+        let followed = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&followed);
+        followed
+    }
+
+    /// Forgets a service that no stream follows any more.
+    pub(super) fn unfollow(&self, service: &ServiceName) {
+        self.services
+            .remove_if(service, |_, followed| followed.strong_count() == 0);
+    }
+
+    /// Returns the snapshot of a view for a client. Clients of one kind and zone share it.
+    /// `has_alarm` must be false for other clients than Envoy.
+    pub(super) fn of(
+        &self,
+        published: &Published,
+        followed: &Mutex<FollowedService>,
+        client: &ClientInfo,
+        (now, has_alarm): (Duration, bool),
+    ) -> CacheLookup {
+        let Some(view) = published.present().map(|present| &present.view) else {
+            *followed.lock() = FollowedService::default();
+            return CacheLookup::Ready {
+                snapshot: None,
+                has_names: false,
+                expires: None,
+            };
+        };
+        let audience = Audience {
+            has_certificate: client.certificates.is_some(),
+            is_envoy: client.is_envoy(),
+            has_group_names: client.edge.has_group_names,
+            has_ring_hash: client.program.has(Feature::RingHash),
+        };
+        let (zone, expires) = {
+            let mut followed = followed.lock();
+            followed.slow_start.follow(view, now);
+            let zone = followed.preferred_zone(view, &client.zone);
+            (zone, followed.slow_start.next_step(view, now))
+        };
+        // The lock makes other streams wait instead of building the same snapshot.
+        let key = (view.service.clone(), audience, zone.map(str::to_owned));
+        let mut known = self.known.entry(key).or_default();
+        let round = self.hosts.round(&view.service);
+        let is_old = known.round.is_some_and(|made_in| made_in != round)
+            || (known.expires, known.has_alarm) != (expires, has_alarm);
+        let is_same =
+            |snapshot: &Arc<ServiceSnapshot>| snapshot.revision == view.revision.0 && !is_old;
+        if let Some(snapshot) = known.snapshot.upgrade().filter(is_same) {
+            return CacheLookup::Ready {
+                snapshot: Some(snapshot),
+                has_names: known.round.is_some(),
+                expires,
+            };
+        }
+        let (has_names, is_complete) = (Cell::new(false), Cell::new(true));
+        let steps = followed.lock().slow_start.steps_at(view, now);
+        let preferences = Preferences {
+            zone,
+            steps,
+            has_alarm,
+        };
+        let snapshot = ServiceSnapshot::of(view, audience, &preferences, |address| {
+            let (found, is_name) = self.hosts.find(&view.service, address);
+            has_names.set(has_names.get() || is_name);
+            match found {
+                Resolution::Address(at) => Some(at),
+                Resolution::NotFound => None,
+                Resolution::Pending => {
+                    is_complete.set(false);
+                    None
+                }
+            }
+        });
+        if has_names.get() {
+            self.hosts.drop_unused(view);
+        }
+        if !is_complete.get() {
+            return CacheLookup::Pending;
+        }
+        let snapshot = Arc::new(snapshot);
+        *known = CachedSnapshot {
+            snapshot: Arc::downgrade(&snapshot),
+            round: has_names.get().then_some(round),
+            expires,
+            has_alarm,
+        };
+        CacheLookup::Ready {
+            snapshot: Some(snapshot),
+            has_names: has_names.get(),
+            expires,
+        }
+    }
+
+    /// Drops snapshots that no stream uses.
+    pub(super) fn evict_unused(&self) {
+        self.known
+            .retain(|_, cached| cached.snapshot.strong_count() > 0);
+        self.services
+            .retain(|_, followed| followed.strong_count() > 0);
+    }
+}
+
+impl FollowedService {
+    /// The zone that a client prefers. A client chooses its zone, so all zones without instances
+    /// count as one.
+    fn preferred_zone<'a>(&mut self, view: &ServiceView, own: &'a str) -> Option<&'a str> {
+        if own.is_empty() || !view.effective_route().policy.prefer_zone {
+            return None;
+        }
+        if self.zones.0 != view.revision.0 {
+            let zones = view
+                .instances
+                .iter()
+                .map(|instance| instance.zone().as_str());
+            let zones = BTreeSet::from_iter(zones).into_iter().map(str::to_owned);
+            self.zones = (view.revision.0, zones.collect());
+        }
+        Some(if self.zones.1.contains(own) {
+            own
+        } else {
+            ELSEWHERE
+        })
+    }
+}

@@ -1,0 +1,490 @@
+//! The protocol of one xDS stream as a state machine (pure).
+//!
+//! Calls fail if updates come in the wrong order: a route with a cluster that the client does not
+//! have, or a cluster removed while a route uses it. So, on each stream:
+//!
+//! 1. A client that subscribes to all clusters (Envoy) gets a route after it has accepted the
+//!    clusters in it and their endpoints. A client that subscribes by name (gRPC) learns the names
+//!    from the route, so it gets the route at once. grpc-go waits as Envoy does. It learns the
+//!    names from an announcement: its old route, with an entry that no call reaches.
+//! 2. A cluster that is gone or empty stays unchanged until the client has accepted a route without
+//!    it, or unsubscribes.
+//! 3. An update without any callable endpoint is applied after a minute (`OUTAGE_DELAY`).
+//! 4. Before its last instance may leave, a cluster waits for calls that already chose it
+//!    (`DRAIN_TIME`).
+//! 5. Each resource type has at most one unacknowledged response. Later changes are sent together,
+//!    and a rejected resource is not sent again until it changes.
+//! 6. A cluster that changes is followed by its endpoints. Envoy uses the old one until then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::warn;
+use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
+use trimtab_registry::name::ServiceName;
+
+use super::names::SERVICES_MAX;
+use super::names::{self, EDGE_ROUTE, Type};
+use crate::adapters::xds::error::XdsError;
+use crate::adapters::xds::node_info::ClientInfo;
+use crate::adapters::xds::service_state::{Route, ServiceState};
+use crate::adapters::xds::snapshot::ServiceSnapshot;
+use crate::adapters::xds::subscription::{AckResult, Content, TypeSubscription};
+use crate::net::admission::limits::SUBSCRIPTION_BYTES;
+
+mod pending_resources;
+
+/// How long to wait for the endpoint subscriptions of a client that comes from another stream.
+const NAMES_WITHIN: Duration = Duration::from_secs(1);
+
+/// How long the first route of an edge waits for the clusters of all services.
+const CLUSTERS_WITHIN: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Action {
+    Watch(ServiceName),
+    Unwatch(ServiceName),
+    /// The client calls the service, so its acks count.
+    AddCaller(ServiceName),
+    /// The client uses this revision.
+    Ack(ServiceName, u64),
+    /// The client rejected a response about the service, with this reason.
+    Nack(ServiceName, String),
+}
+
+#[derive(Debug, Default)]
+pub struct Stream {
+    client: Option<ClientInfo>,
+    subscriptions: [TypeSubscription; Type::ALL.len()],
+    services: BTreeMap<ServiceName, ServiceState>,
+    registered: BTreeSet<ServiceName>,
+    actions: Vec<Action>,
+    /// Whether services were updated since the last [`Stream::advance`]. It visits all services, so
+    /// it runs once for many updates.
+    has_updates: bool,
+    /// Until when a client that has a view gets no responses.
+    new_until: Duration,
+}
+
+impl Stream {
+    /// Creates a stream. Until `new_until` the registry counts as new and instances may still
+    /// register. A client with a view of the previous registry keeps it until then.
+    pub fn new(new_until: Duration) -> Stream {
+        Stream {
+            new_until,
+            ..Stream::default()
+        }
+    }
+
+    /// The client. `None` before its first request.
+    pub fn client(&self) -> Option<&ClientInfo> {
+        self.client.as_ref()
+    }
+
+    /// Handles a request. Types that are not supported get no response.
+    pub fn handle_request(
+        &mut self,
+        now: Duration,
+        mut request: DiscoveryRequest,
+    ) -> Result<(), XdsError> {
+        if self.client.is_none() {
+            let node = request.node.take().unwrap_or_default();
+            self.client = Some(ClientInfo::of(node)?);
+        }
+        let Some(kind) = Type::of(&request.type_url) else {
+            return Ok(());
+        };
+        let is_first = self.subscription(kind).requested_at.is_none();
+        let subscription = &mut self.subscriptions[kind as usize];
+        let (has_new_names, ack) = subscription.handle_request(kind, now, request)?;
+        if has_new_names {
+            self.update_services()?;
+        }
+        match ack {
+            Some(ack) => self.handle_ack(kind, ack),
+            None if !has_new_names => return Ok(()),
+            None => {}
+        }
+        if kind == Type::Endpoints && is_first {
+            self.retain_unknown();
+        }
+        self.advance();
+        Ok(())
+    }
+
+    /// Whether the client wants all services.
+    pub fn wants_registered(&self) -> bool {
+        let names_none = |client: &ClientInfo| client.edge.services.is_empty();
+        self.client.as_ref().is_some_and(names_none) && self.wants_edge()
+    }
+
+    /// Drops the routes to services of other namespaces. Call [`Stream::set_registered`] next.
+    pub fn exclude(&mut self, services: &BTreeSet<ServiceName>) {
+        if !self.registered.is_disjoint(services) {
+            self.registered
+                .retain(|service| !services.contains(service));
+            self.subscriptions[Type::Route as usize].is_due = true;
+        }
+    }
+
+    /// Sets the registered services.
+    pub fn set_registered(&mut self, services: BTreeSet<ServiceName>) -> Result<(), XdsError> {
+        // Keep services that have just ended until their clusters are no longer used.
+        let there = self
+            .services
+            .iter()
+            .filter(|(_, state)| state.snapshot.is_some());
+        let there = there.map(|(service, _)| service.clone());
+        let there: Vec<ServiceName> = there
+            .filter(|service| self.registered.contains(service))
+            .collect();
+        self.registered = there.into_iter().collect();
+        // Otherwise one more service would end the stream, and the client would keep its last
+        // routes for ever.
+        let room = SERVICES_MAX.saturating_sub(self.registered.len());
+        let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
+        // Once, when the last permit is taken.
+        if new.len() > room && room > 0 && self.wants_edge() {
+            let (services, client) = (
+                services.len(),
+                self.client.as_ref().map(|client| &client.name),
+            );
+            warn!(
+                services,
+                ?client,
+                "an Envoy gets routes to 1,024 services only: name them in trimtab.services of its node metadata"
+            );
+        }
+        self.registered.extend(new.into_iter().take(room));
+        self.update_services()?;
+        self.advance();
+        Ok(())
+    }
+
+    /// Updates a service. `snapshot` is `None` if the service is not registered.
+    pub fn update_service(
+        &mut self,
+        now: Duration,
+        service: &ServiceName,
+        snapshot: Option<Arc<ServiceSnapshot>>,
+    ) {
+        if let Some(state) = self.services.get_mut(service) {
+            state.update(now, snapshot);
+            self.has_updates = true;
+        }
+    }
+
+    /// Number of the services and names that it follows. A long name counts more than once. So do
+    /// old endpoints that only this stream keeps in memory.
+    pub fn subscriptions(&self) -> usize {
+        let names: usize = self
+            .subscriptions
+            .iter()
+            .map(|subscription| subscription.count)
+            .sum();
+        let retained = self.services.values().map(ServiceState::retained_bytes);
+        self.services.len() + names + retained.sum::<usize>() / SUBSCRIPTION_BYTES
+    }
+
+    /// Returns and clears the actions for the session.
+    pub fn actions(&mut self) -> Vec<Action> {
+        if self.has_updates {
+            self.advance();
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    /// When to call [`Stream::next`] without an event.
+    pub fn due(&self, now: Duration) -> Option<Duration> {
+        if self.keeps_previous_view(now) {
+            return Some(self.new_until);
+        }
+        let services = self.services.values().filter_map(ServiceState::next_expiry);
+        let answers = self
+            .subscriptions
+            .iter()
+            .filter_map(TypeSubscription::ack_deadline);
+        let delays = Type::ALL
+            .into_iter()
+            .filter_map(|kind| self.delayed_until(kind));
+        let all = services.chain(answers).chain(delays);
+        all.filter(|at| *at > now).min()
+    }
+
+    /// The next response, if there is an update.
+    pub fn next(&mut self, now: Duration) -> Option<DiscoveryResponse> {
+        if self.has_updates {
+            self.advance();
+        }
+        if self.keeps_previous_view(now) {
+            return None;
+        }
+        let passed = self.services.values_mut().map(|state| state.expire(now));
+        if passed.fold(false, |any, has_passed| any | has_passed) {
+            self.advance();
+        }
+        if self.services.values().any(|state| !state.is_known) {
+            return None;
+        }
+        Type::ALL
+            .into_iter()
+            .find_map(|kind| self.respond(kind, now))
+    }
+
+    /// Whether the client keeps its previous view because the registry is too new.
+    fn keeps_previous_view(&self, now: Duration) -> bool {
+        now < self.new_until
+            && self
+                .subscriptions
+                .iter()
+                .any(|subscription| subscription.is_resumed)
+    }
+
+    fn subscription(&self, kind: Type) -> &TypeSubscription {
+        &self.subscriptions[kind as usize]
+    }
+
+    fn needs_announcement(&self) -> bool {
+        let client = self.client.as_ref();
+        client.is_some_and(|client| client.program.needs_announcement())
+    }
+
+    fn wants_edge(&self) -> bool {
+        self.subscription(Type::Cluster).is_wildcard
+            || self.subscription(Type::Listener).is_wildcard
+            || self.subscription(Type::Route).names.contains(EDGE_ROUTE)
+    }
+
+    /// The services in the route of an edge.
+    fn edge(&self) -> &BTreeSet<ServiceName> {
+        match &self.client {
+            Some(client) if !client.edge.services.is_empty() => &client.edge.services,
+            _ => &self.registered,
+        }
+    }
+
+    /// Watches the services that the client needs, and stops watching others.
+    fn update_services(&mut self) -> Result<(), XdsError> {
+        let mut wanted: BTreeMap<ServiceName, bool> = BTreeMap::new();
+        for kind in [Type::Cluster, Type::Endpoints] {
+            let services = self.subscription(kind).services.iter();
+            wanted.extend(services.map(|service| (service.clone(), false)));
+        }
+        if self.wants_edge() {
+            let edge = self.client.as_ref().map(|client| &client.edge);
+            let listens = self.subscription(Type::Listener).is_wildcard
+                && edge.is_some_and(|edge| edge.listen.is_some());
+            let is_called = listens || self.subscription(Type::Route).names.contains(EDGE_ROUTE);
+            wanted.extend(
+                self.edge()
+                    .iter()
+                    .map(|service| (service.clone(), is_called)),
+            );
+        }
+        for kind in [Type::Listener, Type::Route] {
+            let services = self.subscription(kind).services.iter();
+            wanted.extend(services.map(|service| (service.clone(), true)));
+        }
+        if wanted.len() > SERVICES_MAX {
+            return Err(XdsError::TooMany {
+                what: "services",
+                max: SERVICES_MAX,
+                hint: "for Envoy, name the services in trimtab.services of its node metadata",
+            });
+        }
+        let actions = &mut self.actions;
+        self.services.retain(|service, _| {
+            let stays = wanted.contains_key(service);
+            if !stays {
+                actions.push(Action::Unwatch(service.clone()));
+            }
+            stays
+        });
+        for (service, is_called) in wanted {
+            let state = self.services.entry(service.clone()).or_insert_with(|| {
+                actions.push(Action::Watch(service.clone()));
+                ServiceState::default()
+            });
+            if is_called && !state.is_called {
+                state.is_called = true;
+                actions.push(Action::AddCaller(service));
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps clusters that the client got on another stream and that are gone here.
+    fn retain_unknown(&mut self) {
+        let endpoints = &self.subscriptions[Type::Endpoints as usize];
+        if !endpoints.is_resumed || !self.subscription(Type::Cluster).is_wildcard {
+            return;
+        }
+        for name in &endpoints.names {
+            let state = names::group(name).and_then(|(service, _)| self.services.get_mut(&service));
+            if let Some(state) = state {
+                state.retain_unknown(name);
+            }
+        }
+        self.subscriptions[Type::Cluster as usize].is_due = true;
+    }
+
+    fn handle_ack(&mut self, kind: Type, ack: AckResult) {
+        if kind == Type::Route {
+            for name in &ack.accepted {
+                for service in self.routed_by(name) {
+                    if let Some(state) = self.services.get_mut(&service) {
+                        state.acked = state.last_sent.clone();
+                        state.has_route = true;
+                    }
+                }
+            }
+        }
+        let refused: BTreeSet<ServiceName> = ack
+            .refused
+            .iter()
+            .flat_map(|name| match kind {
+                Type::Cluster | Type::Endpoints => names::group(name)
+                    .map(|parsed| parsed.0)
+                    .into_iter()
+                    .collect(),
+                Type::Listener | Type::Route => self.routed_by(name),
+            })
+            .collect();
+        for service in refused.iter().filter(|_| kind == Type::Route) {
+            if let Some(state) = self.services.get_mut(service) {
+                // The client keeps its route. An announcement must not repeat the rejected one.
+                state.last_sent = state.acked.clone();
+            }
+        }
+        let refusals = refused.into_iter();
+        self.actions
+            .extend(refusals.map(|service| Action::Nack(service, ack.reason.clone())));
+    }
+
+    /// The services that use a route or listener.
+    fn routed_by(&self, name: &str) -> Vec<ServiceName> {
+        match names::service(name) {
+            Some(service) if self.services.contains_key(&service) => vec![service],
+            _ => self.edge().iter().cloned().collect(),
+        }
+    }
+
+    /// Allows routes to be sent if the client has their clusters, drops clusters that are no longer
+    /// used, and reports acks.
+    fn advance(&mut self) {
+        self.has_updates = false;
+        let announces = self.needs_announcement();
+        let [clusters, endpoints, listeners, routes] = &mut self.subscriptions;
+        for (service, state) in &mut self.services {
+            let changes = std::mem::take(&mut state.changes);
+            endpoints.is_due |= changes.any;
+            clusters.is_due |= changes.clusters || !changes.replaced.is_empty();
+            // A revision is confirmed with the endpoints. They must follow the new cluster.
+            for name in &changes.replaced {
+                endpoints.resend(name);
+            }
+            listeners.is_due |= changes.clusters;
+            let is_there = |snapshot: &ServiceSnapshot| {
+                snapshot.routing.clusters().iter().all(|name| {
+                    let is_empty = !snapshot
+                        .clusters
+                        .get(name)
+                        .is_some_and(|cluster| cluster.is_callable);
+                    let has_endpoints = endpoints.has_endpoints(name);
+                    clusters.has_endpoints(name).is_some()
+                        && has_endpoints.is_some_and(|has_endpoints| has_endpoints || is_empty)
+                })
+            };
+            let announcement = announces.then(|| state.announcement(routes, endpoints));
+            let newest = state.snapshot.as_deref();
+            let has_clusters = || newest.is_none_or(is_there);
+            let route = match announcement.flatten() {
+                Some(route) if !(state.uses(&route) && has_clusters()) => Some(route),
+                None if clusters.is_wildcard && !has_clusters() => state.sendable.clone(),
+                _ => newest.map(Route::of),
+            };
+            routes.is_due |= state.release_route(route);
+            if state.drop_unused(|name| clusters.names.contains(name)) {
+                clusters.is_due = true;
+                endpoints.is_due = true;
+            }
+            let revision = state.acked_revision(clusters, endpoints);
+            if state.is_called && revision > state.confirmed {
+                state.confirmed = revision;
+                self.actions.push(Action::Ack(service.clone(), revision));
+            }
+        }
+    }
+
+    /// Until when responses of this type are delayed.
+    fn delayed_until(&self, kind: Type) -> Option<Duration> {
+        let subscription = self.subscription(kind);
+        let requested_at = subscription.requested_at.filter(|_| subscription.is_due)?;
+        let needs_names = match kind {
+            Type::Cluster => subscription.is_wildcard,
+            Type::Route => self.needs_announcement(),
+            Type::Endpoints | Type::Listener => false,
+        };
+        match kind {
+            _ if needs_names && subscription.is_resumed => {
+                let is_named = self.subscription(Type::Endpoints).requested_at.is_some();
+                (!is_named).then(|| requested_at + NAMES_WITHIN)
+            }
+            Type::Route
+                if subscription.names.contains(EDGE_ROUTE)
+                    && !subscription.was_sent(EDGE_ROUTE) =>
+            {
+                let edge = self
+                    .edge()
+                    .iter()
+                    .filter_map(|service| self.services.get(service));
+                let mut waiting =
+                    edge.filter(|state| state.snapshot.is_some() && state.sendable.is_none());
+                waiting.next().map(|_| requested_at + CLUSTERS_WITHIN)
+            }
+            _ => None,
+        }
+    }
+
+    fn respond(&mut self, kind: Type, now: Duration) -> Option<DiscoveryResponse> {
+        let is_held = self.delayed_until(kind).is_some_and(|until| now < until);
+        if is_held || !self.subscription(kind).is_ready(now) {
+            return None;
+        }
+        let contents = match kind {
+            Type::Cluster => self.clusters(),
+            Type::Endpoints => self.endpoints(),
+            Type::Listener => self.listeners(),
+            Type::Route => self.routes(),
+        };
+        if kind == Type::Cluster && self.subscription(kind).is_wildcard {
+            // A client that dropped a cluster also dropped its endpoints. Envoy also waits for the
+            // endpoints of a cluster that has changed. So they must be sent again.
+            for (name, content) in &contents {
+                let last = self.subscription(kind).last_version(name);
+                if !matches!(content, Content::Known(sent, _) if Some(sent.version) == last) {
+                    self.subscriptions[Type::Endpoints as usize].resend(name);
+                }
+            }
+        }
+        let response = self.subscriptions[kind as usize].respond(kind, now, contents);
+        if kind == Type::Route && response.is_some() {
+            self.record_sent_routes();
+        }
+        response
+    }
+
+    /// Records the routes that were just sent.
+    fn record_sent_routes(&mut self) {
+        for state in self.services.values_mut().filter(|state| state.is_called) {
+            state.last_sent = state.sendable.clone().map(|route| match &state.snapshot {
+                Some(newest) if newest.routing == route.routing => Route::of(newest),
+                _ => route,
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

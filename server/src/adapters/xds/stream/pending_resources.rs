@@ -1,0 +1,180 @@
+//! The resources of each type to send now (pure).
+
+use std::collections::BTreeMap;
+
+use trimtab_registry::name::ServiceName;
+
+use super::Stream;
+use crate::adapters::xds::names::{self, Chosen, EDGE_ROUTE, Type};
+use crate::adapters::xds::resources::{self, Host, Resource};
+use crate::adapters::xds::subscription::{Content, SentVersion};
+
+impl Stream {
+    pub(super) fn clusters(&self) -> BTreeMap<String, Content> {
+        let subscription = self.subscription(Type::Cluster);
+        let client = self.client.as_ref();
+        let certificates = client.and_then(|client| client.certificates.as_ref());
+        let program = client.map(|client| client.program).unwrap_or_default();
+        let cluster = |name: &str| {
+            let state = names::group(name).and_then(|(service, _)| self.services.get(&service));
+            let policy = state.map(|state| state.policy(name)).unwrap_or_default();
+            resources::cluster(name, policy, program, certificates)
+        };
+        let by_name = subscription
+            .names
+            .iter()
+            .map(|name| match names::group(name) {
+                Some(_) => (name.clone(), known(cluster(name))),
+                None => (name.clone(), Content::Unknown),
+            });
+        let mut contents: BTreeMap<_, _> = by_name.collect();
+        if subscription.is_wildcard {
+            for state in self.services.values() {
+                let offered = state
+                    .snapshot
+                    .iter()
+                    .flat_map(|snapshot| snapshot.clusters.keys());
+                // Envoy gets a cluster for calls by name when a route needs it. It keeps the
+                // cluster after that, because it reports no calls in flight of a removed one.
+                let is_needed = |name: &&String| {
+                    names::chosen(name) == Chosen::ByWeight
+                        || (state.snapshot.iter()).any(|snapshot| snapshot.routes_to(name))
+                        || self.subscription(Type::Endpoints).names.contains(*name)
+                        || subscription.was_sent(name)
+                };
+                for name in offered.chain(state.retained.keys()).filter(is_needed) {
+                    contents.insert(name.clone(), known(cluster(name)));
+                }
+            }
+        }
+        contents
+    }
+
+    pub(super) fn endpoints(&self) -> BTreeMap<String, Content> {
+        let names = self.subscription(Type::Endpoints).names.iter();
+        names
+            .map(|name| (name.clone(), self.endpoints_of(name)))
+            .collect()
+    }
+
+    fn endpoints_of(&self, name: &str) -> Content {
+        let Some((service, _)) = names::group(name) else {
+            return Content::Unknown;
+        };
+        let Some(state) = self.services.get(&service) else {
+            return Content::Unknown;
+        };
+        let offered = state.snapshot.as_ref().and_then(|snapshot| {
+            let endpoints = snapshot.clusters.get(name)?;
+            let sent = SentVersion {
+                version: endpoints.resource.version,
+                revision: snapshot.revision,
+                is_callable: endpoints.is_callable,
+            };
+            Some((sent, &*endpoints.resource))
+        });
+        let is_named = self.subscription(Type::Cluster).names.contains(name);
+        let is_routed = state
+            .snapshot
+            .as_ref()
+            .is_some_and(|snapshot| snapshot.routes_to(name));
+        match (
+            offered,
+            state.retained.get(name).map(|retained| &retained.resource),
+        ) {
+            (Some((sent, resource)), _) if sent.is_callable => {
+                Content::Known(sent, resource.clone())
+            }
+            (_, Some(Some(retained))) => known(Resource::clone(retained)),
+            (_, Some(None)) => Content::Unchanged,
+            // The client has the cluster from an older route, and drops it after it accepts a newer
+            // one.
+            _ if is_named && !is_routed => Content::Unchanged,
+            (Some((sent, resource)), None) => Content::Known(sent, resource.clone()),
+            // An empty resource. Envoy would wait 15 seconds for a missing one.
+            (None, None) => {
+                let empty = resources::no_endpoints(name);
+                let sent = SentVersion {
+                    version: empty.version,
+                    revision: 0,
+                    is_callable: false,
+                };
+                Content::Known(sent, empty)
+            }
+        }
+    }
+
+    pub(super) fn listeners(&self) -> BTreeMap<String, Content> {
+        let subscription = self.subscription(Type::Listener);
+        let by_name = subscription.names.iter().map(|name| {
+            let service = names::service(name);
+            let state = service
+                .as_ref()
+                .and_then(|service| self.services.get(service));
+            let content = match (&service, state.and_then(|state| state.snapshot.as_ref())) {
+                (Some(service), Some(_)) => known(resources::listener(name, service.as_str())),
+                _ => Content::Unknown,
+            };
+            (name.clone(), content)
+        });
+        let mut contents: BTreeMap<_, _> = by_name.collect();
+        if subscription.is_wildcard
+            && let Some(client) = &self.client
+        {
+            let listeners = resources::edge_listeners(&client.edge);
+            contents.extend(listeners.map(|(name, listener)| (name.to_owned(), known(listener))));
+        }
+        contents
+    }
+
+    pub(super) fn routes(&self) -> BTreeMap<String, Content> {
+        let names = self.subscription(Type::Route).names.iter();
+        let contents = names.map(|name| {
+            let content = match name.as_str() {
+                EDGE_ROUTE => self.edge_route(),
+                name => self.route(name),
+            };
+            (name.clone(), content)
+        });
+        contents.collect()
+    }
+
+    fn route(&self, name: &str) -> Content {
+        let service = ServiceName::parse(name).ok();
+        let envoy = self.client.as_ref().filter(|client| client.is_envoy());
+        let edge = envoy.map(|envoy| &envoy.edge);
+        match service.as_ref().and_then(|service| self.host(service)) {
+            Some(host) => known(resources::route(host, edge)),
+            None => Content::Unknown,
+        }
+    }
+
+    fn host<'a>(&'a self, service: &'a ServiceName) -> Option<Host<'a>> {
+        Some(Host {
+            service: service.as_str(),
+            routing: &self.services.get(service)?.sendable.as_ref()?.routing,
+        })
+    }
+
+    fn edge_route(&self) -> Content {
+        let Some(client) = &self.client else {
+            return Content::Unknown;
+        };
+        let hosts: Vec<Host<'_>> = self
+            .edge()
+            .iter()
+            .filter_map(|service| self.host(service))
+            .collect();
+        known(resources::edge_route(&hosts, &client.edge))
+    }
+}
+
+/// A resource that does not depend on a revision.
+fn known(resource: Resource) -> Content {
+    let sent = SentVersion {
+        version: resource.version,
+        revision: 0,
+        is_callable: true,
+    };
+    Content::Known(sent, resource)
+}

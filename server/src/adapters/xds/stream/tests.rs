@@ -1,0 +1,530 @@
+//! Tests with simulated Envoy and gRPC clients, and with invalid requests.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::Index;
+use prost::Message;
+use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, Node, Status};
+use trimtab_registry::instance::DeclaredStatus;
+use trimtab_registry::name::Address;
+use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
+
+use self::caller::{Caller, ClientKind};
+use super::Stream;
+use crate::adapters::xds::names::Type;
+use crate::adapters::xds::resources;
+use crate::adapters::xds::service_state::{DRAIN_TIME, OUTAGE_DELAY};
+use crate::adapters::xds::snapshot::ServiceSnapshot;
+use crate::adapters::xds::snapshot::{Audience, Preferences};
+use crate::callers::views::fallback::testing::Catalog;
+
+mod announcement;
+mod caller;
+
+const CLIENT_KINDS: [ClientKind; 3] = [ClientKind::Envoy, ClientKind::Grpc, ClientKind::Go];
+const START: Duration = Duration::ZERO;
+
+fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
+    let audience = Audience {
+        has_certificate: true,
+        ..Audience::default()
+    };
+    ServiceSnapshot::of(
+        &catalog.view(),
+        audience,
+        &Preferences::default(),
+        Address::numeric,
+    )
+}
+
+/// Sends the current view of the catalog to the stream.
+fn publish(caller: &mut Caller, now: Duration, catalog: &Catalog) {
+    let services = BTreeSet::from([Catalog::name()]);
+    caller.stream.set_registered(services).expect("few");
+    let newest = Arc::new(snapshot(catalog));
+    caller
+        .stream
+        .update_service(now, &Catalog::name(), Some(newest));
+}
+
+/// A client that has received everything about a catalog.
+fn synced_client(client_kind: ClientKind, catalog: &Catalog) -> Caller {
+    let mut caller = Caller::new(client_kind);
+    while caller.send(START) {}
+    publish(&mut caller, START, catalog);
+    caller.settle(START);
+    caller
+}
+
+fn weights(caller: &Caller) -> Vec<(&str, u32)> {
+    let route = caller.route.iter();
+    route
+        .map(|(name, weight)| (name.as_str(), *weight))
+        .collect()
+}
+
+#[test]
+fn change_of_a_cluster_is_confirmed_after_the_cluster_and_its_endpoints() {
+    for client_kind in CLIENT_KINDS {
+        let mut catalog = Catalog::with(&[("v1", 2)]);
+        let mut caller = synced_client(client_kind, &catalog);
+        let before = caller.acked_revision;
+        let mut policy = RoutePolicy::default();
+        policy.outliers.disabled = true;
+        catalog.set_policy(policy);
+        publish(&mut caller, START, &catalog);
+        while caller.answer(START) {}
+        assert_eq!(caller.acked_revision, before, "{client_kind:?}");
+        caller.settle(START);
+        assert_eq!(caller.acked_revision, catalog.view().revision.0);
+        assert!(caller.can_call());
+    }
+}
+
+#[test]
+fn stream_keeps_no_old_snapshot_in_memory() {
+    let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
+    for client_kind in CLIENT_KINDS {
+        let mut caller = synced_client(client_kind, &catalog);
+        let mut old = Vec::new();
+        for (v1, v2) in [(9_000, 1_000), (8_000, 2_000), (7_000, 3_000)] {
+            catalog.weigh(&[("v1", v1), ("v2", v2)]);
+            let newest = Arc::new(snapshot(&catalog));
+            old.push(Arc::downgrade(&newest));
+            (caller.stream).update_service(START, &Catalog::name(), Some(newest));
+            // The client acknowledges nothing.
+            while caller.answer(START) {}
+        }
+        let kept: Vec<bool> = old
+            .iter()
+            .map(|snapshot| snapshot.strong_count() > 0)
+            .collect();
+        assert_eq!(kept, [false, false, true], "{client_kind:?}");
+    }
+}
+
+#[test]
+fn grpc_and_envoy_clients_acknowledge_the_final_weights() {
+    let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
+    for client_kind in CLIENT_KINDS {
+        let mut caller = synced_client(client_kind, &catalog);
+        catalog.weigh(&[("v1", 9_500), ("v2", 500)]);
+        publish(&mut caller, START, &catalog);
+        caller.settle(START);
+        assert_eq!(
+            weights(&caller),
+            [("catalog/v1", 9_500), ("catalog/v2", 500)]
+        );
+        assert_eq!(
+            caller.acked_revision,
+            catalog.view().revision.0,
+            "{client_kind:?}"
+        );
+        catalog.weigh(&[("v1", 10_000)]);
+    }
+}
+
+#[test]
+fn envoy_keeps_its_route_until_it_has_the_new_cluster() {
+    let mut catalog = Catalog::with(&[("v1", 1)]);
+    let mut caller = synced_client(ClientKind::Envoy, &catalog);
+    catalog.register("v2", "v2-0", "127.0.0.1:4001", "z1", 100);
+    catalog.weigh(&[("v2", 10_000)]);
+    publish(&mut caller, START, &catalog);
+    let mut last = weights(&caller).len();
+    while caller.answer(START) {
+        caller.receive();
+        last = weights(&caller).len();
+        assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
+    }
+    assert_eq!(last, 1);
+    caller.settle(START);
+    assert_eq!(weights(&caller), [("catalog/v2", 10_000)]);
+}
+
+#[test]
+fn rejected_resource_is_reported_and_not_sent_again() {
+    let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
+    let first = [("v1", 9_000), ("v2", 1_000)];
+    catalog.weigh(&first);
+    for client_kind in CLIENT_KINDS {
+        let mut caller = synced_client(client_kind, &catalog);
+        let before = caller.acked_revision;
+        catalog.weigh(&[("v1", 5_000), ("v2", 5_000)]);
+        publish(&mut caller, START, &catalog);
+        assert!(caller.answer(START));
+        let refused = caller.refuse("no such policy");
+        assert_eq!(refused.type_url, Type::Route.url());
+        caller.settle(START);
+        assert_eq!(caller.rejections, ["no such policy"]);
+        assert_eq!(
+            weights(&caller),
+            [("catalog/v1", 9_000), ("catalog/v2", 1_000)]
+        );
+        assert_eq!(caller.acked_revision, before);
+        catalog.weigh(&first);
+        publish(&mut caller, START, &catalog);
+        caller.settle(START);
+        assert_eq!(caller.acked_revision, catalog.view().revision.0);
+    }
+}
+
+#[test]
+fn cluster_without_instances_is_emptied_after_a_minute() {
+    for client_kind in CLIENT_KINDS {
+        let mut catalog = Catalog::with(&[("v1", 1)]);
+        let mut caller = synced_client(client_kind, &catalog);
+        catalog.declare("v1-0", DeclaredStatus::Draining);
+        publish(&mut caller, START, &catalog);
+        caller.settle(START);
+        assert!(caller.can_call());
+        assert_eq!(caller.stream.due(START), Some(OUTAGE_DELAY));
+        caller.settle(OUTAGE_DELAY - Duration::from_millis(1));
+        assert!(caller.can_call());
+        caller.settle(OUTAGE_DELAY);
+        assert!(!caller.can_call(), "{client_kind:?}");
+    }
+}
+
+#[test]
+fn last_endpoints_are_dropped_at_once_if_an_operator_forbids_their_group() {
+    let decisions: [fn(&mut Catalog); 2] = [
+        |catalog| catalog.roll_back("v2"),
+        |catalog| {
+            catalog.set_policy(RoutePolicy {
+                fallback: FallbackPolicy::None,
+                ..RoutePolicy::default()
+            });
+        },
+    ];
+    for client_kind in CLIENT_KINDS {
+        for decide in decisions {
+            let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
+            catalog.deregister("v1-0");
+            let mut caller = synced_client(client_kind, &catalog);
+            assert!(caller.can_call());
+            decide(&mut catalog);
+            publish(&mut caller, START, &catalog);
+            caller.settle(START);
+            assert!(!caller.can_call(), "{client_kind:?}");
+        }
+    }
+}
+
+/// The bootstrap tells gRPC clients to keep a service that the registry no longer has. Its
+/// instances may be revoked.
+#[test]
+fn cluster_of_a_removed_service_is_emptied_after_a_minute() {
+    let mut caller = synced_client(ClientKind::Grpc, &Catalog::with(&[("v1", 1)]));
+    caller.stream.update_service(START, &Catalog::name(), None);
+    let mut sent = |now| {
+        let responses = std::iter::from_fn(|| caller.stream.next(now));
+        let endpoints = responses.filter(|response| response.type_url == Type::Endpoints.url());
+        endpoints
+            .flat_map(|response| response.resources)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(sent(START), []);
+    let empty = resources::no_endpoints("catalog/v1");
+    assert_eq!(sent(OUTAGE_DELAY), [empty.body]);
+}
+
+#[test]
+fn instance_whose_address_was_reused_is_dropped_at_once() {
+    for client_kind in CLIENT_KINDS {
+        let mut catalog = Catalog::with(&[("v1", 1)]);
+        let mut caller = synced_client(client_kind, &catalog);
+        // Another process of the same service.
+        catalog.register("v2", "v2-0", "127.0.0.1:4000", "z1", 100);
+        catalog.suspect(&["v1-0"]);
+        catalog.declare("v2-0", DeclaredStatus::Draining);
+        publish(&mut caller, START, &catalog);
+        caller.settle(START);
+        assert!(!caller.can_call(), "{client_kind:?}");
+    }
+}
+
+#[test]
+fn draining_instance_is_kept_until_waiting_calls_are_sent() {
+    let left_when = |sent_at: Option<Duration>| {
+        let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
+        catalog.weigh(&[("v1", 10_000)]);
+        let mut caller = synced_client(ClientKind::Grpc, &catalog);
+        caller.wait_for(&["catalog/v1"]);
+        catalog.weigh(&[("v2", 10_000)]);
+        publish(&mut caller, START, &catalog);
+        caller.settle(START);
+        // New calls use the new route in any case.
+        assert_eq!(caller.acked_revision, catalog.view().revision.0);
+        catalog.declare("v1-0", DeclaredStatus::Draining);
+        publish(&mut caller, START, &catalog);
+        let mut now = START;
+        loop {
+            if sent_at.is_some_and(|at| now >= at) {
+                caller.wait_for(&[]);
+            }
+            caller.settle(now);
+            if caller.acked_revision == catalog.view().revision.0 {
+                return now;
+            }
+            let sent_at = sent_at.filter(|at| *at > now);
+            let next = caller.stream.due(now).into_iter().chain(sent_at).min();
+            now = next.expect("something to wait for");
+        }
+    };
+    let soon = Duration::from_millis(400);
+    assert_eq!(left_when(Some(soon)), soon);
+    // The wait for a client that hangs is limited.
+    assert_eq!(left_when(None), DRAIN_TIME);
+}
+
+#[test]
+fn unknown_service_is_reported_and_sent_once_registered() {
+    let mut caller = Caller::new(ClientKind::Grpc);
+    while caller.send(START) {}
+    caller.stream.update_service(START, &Catalog::name(), None);
+    let response = caller.stream.next(START).expect("an answer");
+    assert!(response.resources.is_empty());
+    let error = &response.resource_errors[0];
+    let name = error
+        .resource_name
+        .as_ref()
+        .map(|resource| resource.name.as_str());
+    assert_eq!(name, Some("catalog"));
+    let mut late = synced_client(ClientKind::Grpc, &Catalog::with(&[("v1", 1)]));
+    late.settle(START);
+    assert_eq!(weights(&late), [("catalog/v1", 10_000)]);
+}
+
+#[test]
+fn client_with_view_keeps_it_while_registry_is_new() {
+    let new_until = Duration::from_secs(10);
+    let before = Catalog::with(&[("v1", 2), ("v2", 1)]);
+    let after = Catalog::with(&[("v2", 1)]);
+    for client_kind in CLIENT_KINDS {
+        let mut caller = synced_client(client_kind, &before);
+        caller.reconnect(Stream::new(new_until));
+        while caller.send(START) {}
+        publish(&mut caller, START, &after);
+        caller.settle(START);
+        assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
+        assert_eq!(caller.stream.due(START), Some(new_until));
+        caller.settle(new_until);
+        assert_eq!(
+            weights(&caller),
+            [("catalog/v2", 10_000)],
+            "{client_kind:?}"
+        );
+
+        let mut newcomer = Caller::new(client_kind);
+        newcomer.stream = Stream::new(new_until);
+        while newcomer.send(START) {}
+        publish(&mut newcomer, START, &after);
+        newcomer.settle(START);
+        assert_eq!(
+            weights(&newcomer),
+            [("catalog/v2", 10_000)],
+            "{client_kind:?}"
+        );
+    }
+}
+
+/// A change of the catalog, or an event on the connection.
+#[derive(Clone, Debug)]
+enum Step {
+    Weigh(u32, usize, usize),
+    Register(usize),
+    Deregister(usize),
+    Drain(usize),
+    Send,
+    Answer,
+    Receive,
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let step = prop_oneof![
+        1 => (1..10_000_u32, 0..4_usize, 0..4_usize).prop_map(|(w, a, b)| Step::Weigh(w, a, b)),
+        1 => (0..4_usize).prop_map(Step::Register),
+        1 => (0..8_usize).prop_map(Step::Deregister),
+        1 => (0..8_usize).prop_map(Step::Drain),
+        4 => Just(Step::Send),
+        4 => Just(Step::Answer),
+        4 => Just(Step::Receive),
+    ];
+    vec(step, 1..200)
+}
+
+/// A random sequence of changes, with delayed messages.
+struct Scenario {
+    catalog: Catalog,
+    instances: Vec<(String, String)>,
+    number: u16,
+}
+
+impl Scenario {
+    fn new() -> Scenario {
+        let mut scenario = Scenario {
+            catalog: Catalog::default(),
+            instances: Vec::new(),
+            number: 0,
+        };
+        scenario.register(0);
+        scenario
+    }
+
+    fn register(&mut self, group: usize) {
+        self.number += 1;
+        let (group, id) = (format!("v{group}"), format!("i{}", self.number));
+        let address = format!("127.0.0.1:{}", 4_000 + self.number);
+        match self.number % 3 {
+            0 => (self.catalog).register_with_tls(&group, &id, &address, 100),
+            _ => drop((self.catalog).register(&group, &id, &address, "z1", 100)),
+        }
+        self.instances.push((group, id));
+    }
+
+    /// Returns whether the catalog changed.
+    fn apply(&mut self, step: &Step) -> bool {
+        match step {
+            Step::Weigh(weight, one, other) => {
+                let view = self.catalog.view();
+                let group = |at: usize| view.groups[at % view.groups.len()].0.to_string();
+                let (one, other) = (group(*one), group(*other));
+                if one == other {
+                    self.catalog.weigh(&[(&one, 10_000)])
+                } else {
+                    let weights = [(one.as_str(), *weight), (&other, 10_000 - weight)];
+                    self.catalog.weigh(&weights);
+                }
+            }
+            Step::Register(group) => self.register(*group),
+            Step::Deregister(at) if *at < self.instances.len() && self.instances.len() > 1 => {
+                let (_, id) = self.instances.remove(*at);
+                self.catalog.deregister(&id);
+            }
+            Step::Drain(at) if *at < self.instances.len() => {
+                let (_, id) = &self.instances[*at];
+                self.catalog.declare(id, DeclaredStatus::Draining);
+            }
+            _ => return false,
+        }
+        true
+    }
+}
+
+proptest! {
+    #[test]
+    fn route_never_names_a_missing_or_empty_cluster(
+        steps in steps(),
+        client_kind in proptest::sample::select(&CLIENT_KINDS),
+        breaks_at in 0..400_usize,
+    ) {
+        let mut scenario = Scenario::new();
+        let mut caller = synced_client(client_kind, &scenario.catalog);
+        prop_assert!(!caller.route.is_empty());
+        let mut is_whole = true;
+        for (at, step) in steps.iter().enumerate() {
+            // Only the previous stream knows the earlier clusters.
+            if is_whole && at >= breaks_at && snapshot(&scenario.catalog).is_callable {
+                is_whole = false;
+                caller.reconnect(Stream::default());
+                while caller.send(START) {}
+                publish(&mut caller, START, &scenario.catalog);
+            }
+            if scenario.apply(step) {
+                publish(&mut caller, START, &scenario.catalog);
+            }
+            match step {
+                Step::Send => caller.send(START),
+                Step::Answer => caller.answer(START),
+                Step::Receive => caller.receive(),
+                _ => false,
+            };
+            prop_assert!(caller.can_call(), "{:?} {:?}", caller.route, caller.clusters);
+            prop_assert!(!(is_whole && caller.has_failed_calls));
+        }
+        caller.settle(START);
+        prop_assert!(caller.can_call());
+        let newest = snapshot(&scenario.catalog);
+        if newest.is_callable {
+            let last_sent: Vec<(String, u32)> = caller.route.clone().into_iter().collect();
+            prop_assert_eq!(last_sent, newest.routing.weights.clone());
+            prop_assert_eq!(caller.acked_revision, newest.revision);
+        }
+    }
+
+    #[test]
+    fn random_requests_are_answered_or_refused(
+        requests in vec((request(), damage()), 0..60),
+        looks in any::<u64>(),
+    ) {
+        let catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
+        let newest = Arc::new(snapshot(&catalog));
+        let mut stream = Stream::default();
+        for (at, (request, damage)) in requests.into_iter().enumerate() {
+            let now = Duration::from_secs(at as u64);
+            let Some(request) = damaged(&request, &damage) else {
+                break;
+            };
+            if stream.handle_request(now, request).is_err() {
+                break;
+            }
+            if looks >> (at % 64) & 1 == 1 {
+                stream.update_service(now, &Catalog::name(), Some(Arc::clone(&newest)));
+            }
+            // At most one response per type is unacknowledged.
+            for _ in Type::ALL {
+                stream.next(now);
+            }
+            prop_assert_eq!(stream.next(now), None);
+        }
+    }
+}
+
+/// Random changes to the bytes of a request.
+fn damage() -> impl Strategy<Value = Vec<(Index, u8)>> {
+    prop_oneof![3 => Just(Vec::new()), 1 => vec(any::<(Index, u8)>(), 1..4)]
+}
+
+/// The damaged request, if it can be decoded.
+fn damaged(request: &DiscoveryRequest, damage: &[(Index, u8)]) -> Option<DiscoveryRequest> {
+    let mut bytes = request.encode_to_vec();
+    for (at, byte) in damage {
+        let at = at.index(bytes.len());
+        bytes[at] = *byte;
+    }
+    DiscoveryRequest::decode(bytes.as_slice()).ok()
+}
+
+fn request() -> impl Strategy<Value = DiscoveryRequest> {
+    let name = prop_oneof![
+        Just("catalog".to_owned()),
+        Just("catalog/v1".to_owned()),
+        Just("trimtab:edge".to_owned()),
+        Just("*".to_owned()),
+        any::<String>(),
+    ];
+    let url = prop_oneof![
+        9 => (0..4_usize).prop_map(|at| Type::ALL[at].url().to_owned()),
+        1 => any::<String>(),
+    ];
+    let nonce = prop_oneof![
+        (0..5_u8).prop_map(|number| number.to_string()),
+        any::<String>()
+    ];
+    let error = prop_oneof![3 => Just(None), 1 => any::<String>().prop_map(Some)];
+    (vec(name, 0..4), url, nonce, error, any::<String>()).prop_map(
+        |(resource_names, type_url, response_nonce, error, version_info)| DiscoveryRequest {
+            version_info,
+            node: Some(Node::default()),
+            resource_names,
+            type_url,
+            response_nonce,
+            error_detail: error.map(|message| Status { code: 3, message }),
+        },
+    )
+}

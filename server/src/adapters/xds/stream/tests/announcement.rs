@@ -1,0 +1,73 @@
+//! grpc-go gets a route with a new cluster in two steps.
+
+use super::caller::{Caller, ClientKind};
+use super::{START, publish, synced_client, weights};
+use crate::adapters::xds::stream::Stream;
+use crate::callers::views::fallback::testing::Catalog;
+
+/// Delivers one message. The replica answers as early as it can.
+fn step(caller: &mut Caller) -> bool {
+    caller.answer(START) || caller.send(START) || caller.receive()
+}
+
+#[test]
+fn no_call_fails_and_only_the_final_route_is_confirmed_wherever_the_stream_breaks() {
+    let switch: &[_] = &[("v2", 10_000)];
+    let canary: &[_] = &[("v1", 9_900), ("v2", 100)];
+    for (target, breaks_at) in (0..30).flat_map(|at| [(switch, at), (canary, at)]) {
+        let mut catalog = Catalog::with(&[("v1", 1)]);
+        catalog.register_with_tls("v2", "v2-0", "127.0.0.1:5000", 100);
+        let mut caller = synced_client(ClientKind::Go, &catalog);
+        catalog.weigh(target);
+        publish(&mut caller, START, &catalog);
+        let revision = catalog.view().revision.0;
+        for at in 0..100 {
+            if at == breaks_at {
+                caller.reconnect(Stream::default());
+                caller.send(START);
+                publish(&mut caller, START, &catalog);
+            }
+            step(&mut caller);
+            assert!(caller.can_call() && !caller.has_failed_calls, "{breaks_at}");
+            let calls_v2 = caller.route.keys().any(|name| name.contains("/v2/"));
+            assert!(calls_v2 || caller.acked_revision < revision, "{breaks_at}");
+        }
+        assert_eq!(caller.acked_revision, revision, "{breaks_at}");
+    }
+}
+
+#[test]
+fn rollback_follows_at_any_step_of_a_switch() {
+    for steps in 0..30 {
+        let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
+        let mut caller = synced_client(ClientKind::Go, &catalog);
+        catalog.weigh(&[("v2", 10_000)]);
+        publish(&mut caller, START, &catalog);
+        for _ in 0..steps {
+            step(&mut caller);
+        }
+        catalog.roll_back("v2");
+        publish(&mut caller, START, &catalog);
+        caller.settle(START);
+        assert!(!caller.has_failed_calls, "{steps}");
+        assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
+        assert_eq!(Vec::from_iter(caller.clusters.keys()), ["catalog/v1"]);
+        assert_eq!(caller.acked_revision, catalog.view().revision.0);
+    }
+}
+
+#[test]
+fn canary_never_gets_all_calls_of_a_caller_that_connects_again() {
+    let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+    catalog.weigh(&[("v1", 9_900), ("v2", 100)]);
+    let mut caller = synced_client(ClientKind::Go, &catalog);
+    catalog.weigh(&[("v3", 9_900), ("v2", 100)]);
+    caller.reconnect(Stream::default());
+    caller.send(START);
+    publish(&mut caller, START, &catalog);
+    for _ in 0..100 {
+        step(&mut caller);
+        assert_eq!(weights(&caller).len(), 2);
+    }
+    assert_eq!(caller.acked_revision, catalog.view().revision.0);
+}

@@ -1,0 +1,465 @@
+//! Subscription to one resource type on one xDS stream: names, sent versions, acks (pure).
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::time::Duration;
+
+use trimtab_proto::checksum;
+use trimtab_proto::xds::discovery::v3::{
+    DiscoveryRequest, DiscoveryResponse, ResourceError, ResourceName, Status,
+};
+use trimtab_registry::printable::shortened;
+
+use trimtab_registry::name::ServiceName;
+
+use super::names::{self, Type};
+use super::resources::Resource;
+use crate::adapters::xds::error::XdsError;
+
+const NAMES_MAX: usize = 16_384;
+
+/// The longest name of a resource that counts as one subscription, in bytes.
+const NAME_BYTES: usize = 256;
+
+const NOT_FOUND: i32 = 5;
+
+/// Maximum length of a stored rejection reason.
+const REASON_BYTES_MAX: usize = 512;
+
+/// Maximum number of words of a rejection reason that can name a resource. Envoy sends at most 4
+/// KB.
+const REASON_WORDS_MAX: usize = 65_536;
+
+/// How long to wait for an ack before the next response is sent.
+const ACK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Size at which a response to a client that subscribes by name ends; the rest comes in the next
+/// one. gRPC clients accept 4 MiB, and 20,000 instances take 1.3 MB.
+const RESPONSE_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// A version of a resource that was sent.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct SentVersion {
+    pub(super) version: u64,
+    /// The latest revision of the service with this version.
+    pub(super) revision: u64,
+    /// For endpoints: whether there are any.
+    pub(super) is_callable: bool,
+}
+
+/// Current state of a resource.
+#[derive(Clone, Debug)]
+pub(super) enum Content {
+    Known(SentVersion, Resource),
+    /// The resource does not exist.
+    Unknown,
+    /// Send nothing: the client keeps what it has.
+    Unchanged,
+}
+
+/// Ack or rejection of a response.
+#[derive(Debug, Default, Eq, PartialEq)]
+pub(super) struct AckResult {
+    pub(super) accepted: Vec<String>,
+    /// Rejected resources, and the client's reason.
+    pub(super) refused: Vec<String>,
+    pub(super) reason: String,
+}
+
+#[derive(Debug)]
+struct Pending {
+    nonce: String,
+    since: Duration,
+    versions: BTreeMap<String, SentVersion>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TypeSubscription {
+    /// Subscribed to all resources (wildcard).
+    pub(super) is_wildcard: bool,
+    pub(super) names: BTreeSet<String>,
+    /// The services in `names`.
+    pub(super) services: BTreeSet<ServiceName>,
+    /// Number of subscriptions for which `names` count. A long name counts more than once.
+    pub(super) count: usize,
+    pub(super) requested_at: Option<Duration>,
+    /// Whether the client comes from another stream and has resources from there.
+    pub(super) is_resumed: bool,
+    pub(super) accepted: BTreeMap<String, SentVersion>,
+    /// Whether there may be updates to send.
+    pub(super) is_due: bool,
+    /// Last sent versions. `None` for a resource that was reported as missing.
+    last_sent: BTreeMap<String, Option<SentVersion>>,
+    has_responded: bool,
+    /// The first resource that had no room in the last response.
+    left_over: Option<String>,
+    pending: Option<Pending>,
+    responses: u64,
+}
+
+impl TypeSubscription {
+    /// Handles a request: its names, and the ack or rejection in it. Returns whether the names
+    /// changed.
+    ///
+    /// The names count even if the request acknowledges an older response: a client can subscribe
+    /// to more while a response is on its way.
+    pub(super) fn handle_request(
+        &mut self,
+        kind: Type,
+        now: Duration,
+        request: DiscoveryRequest,
+    ) -> Result<(bool, Option<AckResult>), XdsError> {
+        let has_new_names = self.set_names(kind, request.resource_names)?;
+        if self.requested_at.is_none() {
+            self.requested_at = Some(now);
+            self.is_resumed = !request.version_info.is_empty();
+        }
+        let answered = self
+            .pending
+            .take_if(|pending| pending.nonce == request.response_nonce);
+        // Any other request has no effect, so it costs nothing.
+        self.is_due |= has_new_names || answered.is_some();
+        let ack = answered.map(|response| {
+            self.record_ack(
+                kind,
+                response,
+                request.error_detail.map(|detail| detail.message),
+            )
+        });
+        Ok((has_new_names, ack))
+    }
+
+    /// Returns whether this is the first request, or the names changed.
+    fn set_names(&mut self, kind: Type, names: Vec<String>) -> Result<bool, XdsError> {
+        if names.len() > NAMES_MAX {
+            return Err(XdsError::TooMany {
+                what: "resources of a type",
+                max: NAMES_MAX,
+                hint: "open another one",
+            });
+        }
+        // No names mean a wildcard, unless the client named some before.
+        let is_first = self.requested_at.is_none();
+        let never_named = is_first || self.is_wildcard;
+        let is_wildcard = kind.is_full_state()
+            && (names.is_empty() && never_named || names.iter().any(|name| name == "*"));
+        let names = names.into_iter().filter(|name| name != "*").collect();
+        if !is_first && (is_wildcard, &names) == (self.is_wildcard, &self.names) {
+            return Ok(false);
+        }
+        (self.is_wildcard, self.names) = (is_wildcard, names);
+        let services = self.names.iter();
+        self.services = services
+            .filter_map(|name| names::named_by(kind, name))
+            .collect();
+        let counts = self.names.iter().map(|name| 1 + name.len() / NAME_BYTES);
+        self.count = counts.sum();
+        if !self.is_wildcard {
+            // A client that unsubscribes drops the resource.
+            let names = &self.names;
+            self.last_sent.retain(|name, _| names.contains(name));
+            self.accepted.retain(|name, _| names.contains(name));
+            if let Some(pending) = &mut self.pending {
+                pending.versions.retain(|name, _| names.contains(name));
+            }
+        }
+        Ok(true)
+    }
+
+    fn record_ack(&mut self, kind: Type, response: Pending, reason: Option<String>) -> AckResult {
+        let mut ack = AckResult::default();
+        let is_refused = reason.is_some();
+        ack.reason = reason.unwrap_or_default();
+        // Clients accept valid resources of a response and name the others in the error.
+        let said: HashSet<&str> = words(&ack.reason).take(REASON_WORDS_MAX).collect();
+        let named = |name: &String| words(name).next().is_some_and(|word| said.contains(word));
+        let names_some = response.versions.keys().any(named);
+        let (refused, accepted) = response
+            .versions
+            .into_iter()
+            .partition::<BTreeMap<_, _>, _>(|(name, _)| is_refused && (!names_some || named(name)));
+        ack.refused = refused.into_keys().collect();
+        ack.reason = shortened(&ack.reason, REASON_BYTES_MAX);
+        if kind.is_full_state() {
+            let refused = &ack.refused;
+            self.accepted
+                .retain(|name, _| accepted.contains_key(name) || refused.contains(name));
+        }
+        for (name, sent) in accepted {
+            ack.accepted.push(name.clone());
+            self.accepted.insert(name, sent);
+        }
+        ack
+    }
+
+    /// Updates the revision of an acknowledged version that is still current.
+    pub(super) fn confirm(&mut self, name: &str, version: u64, revision: u64) {
+        let is_last = self.last_version(name) == Some(version);
+        let acked = self.accepted.get_mut(name).filter(|_| is_last);
+        if let Some(acked) = acked.filter(|acked| acked.version == version) {
+            acked.revision = revision;
+        }
+    }
+
+    /// Sends a resource again, because the client dropped it.
+    pub(super) fn resend(&mut self, name: &str) {
+        self.is_due |= self.last_sent.remove(name).is_some();
+        self.accepted.remove(name);
+        if let Some(pending) = &mut self.pending {
+            pending.versions.remove(name);
+        }
+    }
+
+    pub(super) fn was_sent(&self, name: &str) -> bool {
+        self.last_version(name).is_some()
+    }
+
+    /// Whether the client acknowledged the last sent version.
+    pub(super) fn has_accepted(&self, name: &str) -> bool {
+        let accepted = self.accepted.get(name);
+        accepted.is_some_and(|accepted| Some(accepted.version) == self.last_version(name))
+    }
+
+    pub(super) fn last_version(&self, name: &str) -> Option<u64> {
+        self.last_sent.get(name)?.as_ref().map(|sent| sent.version)
+    }
+
+    /// Whether the client acknowledged the last sent version. The value says whether the resource
+    /// has endpoints.
+    pub(super) fn has_endpoints(&self, name: &str) -> Option<bool> {
+        let last = self.last_sent.get(name)?.as_ref()?;
+        let acked = self.accepted.get(name)?;
+        Some(last.is_callable && acked.is_callable)
+    }
+
+    /// Whether a response may be sent now.
+    pub(super) fn is_ready(&self, now: Duration) -> bool {
+        let waits = |pending: &Pending| now.saturating_sub(pending.since) < ACK_TIMEOUT;
+        self.requested_at.is_some() && self.is_due && !self.pending.as_ref().is_some_and(waits)
+    }
+
+    /// When the next response is sent without an ack of the last one.
+    pub(super) fn ack_deadline(&self) -> Option<Duration> {
+        let pending = self.pending.as_ref().filter(|_| self.is_due)?;
+        Some(pending.since + ACK_TIMEOUT)
+    }
+
+    /// Builds a response with all updates, if there are any.
+    pub(super) fn respond(
+        &mut self,
+        kind: Type,
+        now: Duration,
+        mut contents: BTreeMap<String, Content>,
+    ) -> Option<DiscoveryResponse> {
+        self.is_due = false;
+        let is_new = |(name, content): (&String, &Content)| match content {
+            Content::Known(sent, _) => self.last_version(name) != Some(sent.version),
+            // A missing resource can only be reported for types that are sent as a whole.
+            Content::Unknown => kind.is_full_state() && self.last_sent.get(name) != Some(&None),
+            Content::Unchanged => false,
+        };
+        let is_whole = kind.is_full_state();
+        let is_gone = |name: &String| !contents.contains_key(name);
+        let is_news = contents.iter().any(is_new)
+            || is_whole && (!self.has_responded || self.last_sent.keys().any(is_gone));
+        if !is_news {
+            return None;
+        }
+        let mut response = DiscoveryResponse {
+            type_url: kind.url().to_owned(),
+            ..DiscoveryResponse::default()
+        };
+        let mut versions = BTreeMap::new();
+        let mut last_sent = if is_whole {
+            BTreeMap::new()
+        } else {
+            std::mem::take(&mut self.last_sent)
+        };
+        let mut bytes = 0;
+        // Otherwise a large service that changes all the time would be sent again and again, and
+        // later ones never.
+        let left_over = self.left_over.take();
+        let first = left_over.map(|name| contents.split_off(&name));
+        for (name, content) in first.unwrap_or_default().into_iter().chain(contents) {
+            match content {
+                Content::Known(sent, resource) => {
+                    let last = last_sent.get(&name).copied().flatten();
+                    let is_new = last.is_none_or(|last| last.version != sent.version);
+                    if is_new && !is_whole && bytes >= RESPONSE_BYTES_MAX {
+                        self.is_due = true;
+                        self.left_over.get_or_insert(name);
+                        continue;
+                    }
+                    last_sent.insert(name.clone(), Some(sent));
+                    if is_new {
+                        bytes += resource.body.value.len();
+                        response.resources.push(resource.body);
+                        versions.insert(name, sent);
+                    }
+                }
+                Content::Unknown if is_whole => {
+                    response.resource_errors.push(unknown(&name));
+                    last_sent.insert(name, None);
+                }
+                Content::Unknown | Content::Unchanged => {}
+            }
+        }
+        self.last_sent = last_sent;
+        self.has_responded = true;
+        self.responses += 1;
+        response.nonce = self.responses.to_string();
+        response.version_info = version(&self.last_sent);
+        self.pending = Some(Pending {
+            nonce: response.nonce.clone(),
+            since: now,
+            versions,
+        });
+        Some(response)
+    }
+}
+
+fn unknown(name: &str) -> ResourceError {
+    ResourceError {
+        resource_name: Some(ResourceName {
+            name: name.to_owned(),
+        }),
+        error_detail: Some(Status {
+            code: NOT_FOUND,
+            message: format!("no service of this registry is called {name}"),
+        }),
+    }
+}
+
+/// Equal contents have the same version on all replicas.
+fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
+    let mut bytes = Vec::new();
+    for (name, sent) in last_sent {
+        let version = sent.map_or(0, |sent| sent.version);
+        bytes.extend_from_slice(name.as_bytes());
+        bytes.push(0);
+        bytes.extend_from_slice(&version.to_le_bytes());
+    }
+    format!("{:016x}", checksum(&bytes))
+}
+
+/// The parts of a text that can name a cluster or service. A name with other characters counts as
+/// its first part.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    let is_part = |character: char| character.is_ascii_alphanumeric() || "-_/.".contains(character);
+    let words = text.split(move |character| !is_part(character));
+    // A dot can be part of a name or end a sentence.
+    let words = words.map(|word| word.trim_matches('.'));
+    words.filter(|word| !word.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_proto::xds::discovery::v3::Any;
+
+    use super::*;
+
+    #[test]
+    fn resources_above_the_size_of_a_response_come_in_the_next_one() {
+        let names = || ["a/v1", "b/v1", "c/v1"].map(str::to_owned);
+        let contents = || {
+            let contents = names().into_iter().zip(1..).map(|(name, version)| {
+                let body = Any {
+                    type_url: Type::Endpoints.url().to_owned(),
+                    value: vec![0; RESPONSE_BYTES_MAX * 2 / 3].into(),
+                };
+                let sent = SentVersion {
+                    version,
+                    revision: 1,
+                    is_callable: true,
+                };
+                (name, Content::Known(sent, Resource { version, body }))
+            });
+            contents.collect()
+        };
+        let kind = Type::Endpoints;
+        let mut subscription = TypeSubscription::default();
+        let mut ask = |nonce: String| {
+            let request = DiscoveryRequest {
+                resource_names: names().into(),
+                response_nonce: nonce,
+                ..DiscoveryRequest::default()
+            };
+            let (_, ack) = subscription
+                .handle_request(kind, Duration::ZERO, request)
+                .expect("few names");
+            let accepted = ack.unwrap_or_default().accepted;
+            let is_ready = subscription.is_ready(Duration::ZERO);
+            let response = subscription.respond(kind, Duration::ZERO, contents());
+            (accepted, response.filter(|_| is_ready))
+        };
+        let (_, first) = ask(String::new());
+        let (accepted, second) = ask(first.expect("an answer").nonce);
+        assert_eq!(accepted, names()[..2]);
+        let (accepted, third) = ask(second.expect("the rest").nonce);
+        assert_eq!(accepted, names()[2..]);
+        assert_eq!(third, None);
+    }
+
+    /// The resources that a client refuses with this reason, out of `sent`.
+    fn refused(reason: &str, sent: impl Iterator<Item = String>) -> Vec<String> {
+        let sent = sent.map(|name| {
+            let version = SentVersion {
+                version: 1,
+                revision: 1,
+                is_callable: true,
+            };
+            (name, version)
+        });
+        let response = Pending {
+            nonce: String::new(),
+            since: Duration::ZERO,
+            versions: sent.collect(),
+        };
+        let reason = Some(reason.to_owned());
+        let ack = TypeSubscription::default().record_ack(Type::Endpoints, response, reason);
+        ack.refused
+    }
+
+    #[test]
+    fn rejected_names_match_whole_words() {
+        let refused =
+            |reason, sent: &[&str]| refused(reason, sent.iter().map(|name| (*name).into()));
+        let reason = "resource index 0: catalog/v21: INVALID_ARGUMENT; catalog/v3.";
+        let sent = ["catalog/v2", "catalog/v21", "catalog/v3", "v21"];
+        assert_eq!(refused(reason, &sent), ["catalog/v21", "catalog/v3"]);
+        assert_eq!(refused("no catalog/v1.2", &["catalog/v1", "x"]).len(), 2);
+        let with_identity = ["cart/v1/spiffe://corp/cart", "catalog/v1"];
+        let reason = "cart/v1/spiffe://corp/cart: no";
+        assert_eq!(refused(reason, &with_identity), with_identity[..1]);
+        assert_eq!(
+            refused("catalog:1 invalid", &["cart:1", "catalog:1"]),
+            ["catalog:1"]
+        );
+    }
+
+    /// A search for each name would take minutes.
+    #[test]
+    fn long_reason_is_read_once_for_all_names() {
+        let reason = format!("catalog:7 {}", "a".repeat(4_000_000));
+        let sent = (0..16_000).map(|number| format!("s{number}"));
+        let refused = refused(&reason, sent.chain(["catalog:7".to_owned()]));
+        assert_eq!(refused, ["catalog:7"]);
+    }
+
+    #[test]
+    fn request_without_news_has_no_effect() {
+        let mut subscription = TypeSubscription::default();
+        let mut ask = |names: &[&str]| {
+            let request = DiscoveryRequest {
+                resource_names: names.iter().map(|name| (*name).to_owned()).collect(),
+                ..DiscoveryRequest::default()
+            };
+            let asked = subscription.handle_request(Type::Route, Duration::ZERO, request);
+            let (has_new_names, _) = asked.expect("few names");
+            (has_new_names, std::mem::take(&mut subscription.is_due))
+        };
+        assert_eq!(ask(&[]), (true, true));
+        assert_eq!(ask(&["cart", "catalog"]), (true, true));
+        assert_eq!(ask(&["catalog", "cart"]), (false, false));
+        assert_eq!(ask(&["catalog"]), (true, true));
+    }
+}
