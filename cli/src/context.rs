@@ -5,11 +5,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
-use trimtab_proto::eureka;
 
 use crate::args::{GlobalArgs, WAIT_DEFAULT};
 use crate::error::{CliError, no_quorum};
 use crate::output::{Format, Output};
+
+/// A command has waited long for its next change, so a short outage of the registry must not end
+/// it.
+const NEXT_CHANGE_RETRIED_FOR: Duration = Duration::from_secs(130);
 
 /// The warning about data from a replica without a leader.
 pub(crate) const STALE: &str = "the replica that answered has no leader: this may be old";
@@ -60,7 +63,7 @@ impl Context {
             admin: self
                 .admin
                 .clone()
-                .with_total_deadline(limit.unwrap_or(WAIT_DEFAULT + eureka::CONFIRMS_WITHIN)),
+                .with_total_deadline(limit.unwrap_or(NEXT_CHANGE_RETRIED_FOR)),
             started: Instant::now(),
             timeout: limit,
             ..*self

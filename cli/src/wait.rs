@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use trimtab_admin::AdminClient;
-use trimtab_proto::eureka;
 use trimtab_proto::v1::{AcksResponse, Laggard};
 
 use crate::context::Context;
@@ -104,9 +103,7 @@ pub(crate) async fn collect(
             Ok(Some(progress)) => {
                 let report = AckReport::new(revision, progress, sent.elapsed(), last.as_ref());
                 step(&report);
-                if report.awaits_eureka() {
-                    until = deadline(eureka::CONFIRMS_WITHIN);
-                }
+                until = until.max(deadline(report.extra_wait()));
                 let is_over = report.progress.complete || Instant::now() >= until;
                 (last, last_error) = (Some(report), None);
                 if is_over {
@@ -229,10 +226,9 @@ impl AckReport {
     /// Describes what the command waits or waited for, in addition to the connected callers.
     fn rest(&self) -> String {
         let waited = self.elapsed().saturating_sub(self.followed());
-        if self.is_for_dns() {
-            "; DNS clients may use older answers for some seconds".to_owned()
-        } else if self.awaits_eureka() {
-            "; Eureka callers poll, which can take a minute".to_owned()
+        if !self.extra_wait().is_zero() {
+            let time = format_duration(self.extra_wait());
+            format!("; callers that poll or cache can need {time}")
         } else if self.progress.absent > 0 {
             let absent = format_count(self.progress.absent.into());
             format!("; waiting for {absent} that lost their replica and have not reconnected")
@@ -246,23 +242,12 @@ impl AckReport {
         }
     }
 
-    /// Also for callers that have lost their replica. Only a warning names those.
-    fn awaits_eureka(&self) -> bool {
-        self.progress
-            .laggards
-            .iter()
-            .any(|laggard| laggard.kind == eureka::CALLER_KIND)
-            || self
-                .progress
-                .warnings
-                .iter()
-                .any(|warning| warning.contains(eureka::CALLER_KIND))
-    }
-
-    /// Whether the command waits only for DNS clients.
-    fn is_for_dns(&self) -> bool {
-        let laggards = &self.progress.laggards;
-        !laggards.is_empty() && laggards.iter().all(|laggard| laggard.kind == "DNS")
+    /// How much longer than others the callers that poll or cache can need.
+    fn extra_wait(&self) -> Duration {
+        let extra = self.progress.extra_wait.as_ref();
+        extra
+            .and_then(trimtab_proto::duration::parse)
+            .unwrap_or_default()
     }
 }
 

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-/// The kind of caller that a link is in the registry from which it imports.
-pub const CALLER_KIND: &str = "link";
-
 /// Begins the name of each link.
 pub const PREFIX: &str = "link.";
 

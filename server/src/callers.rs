@@ -29,11 +29,10 @@ pub mod callers_file;
 pub mod cluster_acks;
 pub mod connected;
 pub mod counts;
-pub mod eureka;
 mod hosts;
+pub mod kind;
 pub mod lost_callers;
 pub mod poller;
-pub mod program;
 pub mod reports;
 pub mod server_state;
 pub mod views;
@@ -155,15 +154,10 @@ impl Callers {
             .release_at(host)
     }
 
-    /// The release that a caller belongs to, as `SERVICE[/GROUP]`, or an empty text. The name of a
-    /// Eureka caller begins with its IP address.
+    /// The release that a caller belongs to, as `SERVICE[/GROUP]`, or an empty text.
     pub(crate) fn part_of(&self, caller: &CallerAck) -> String {
-        let host = caller
-            .name
-            .split([',', ' '])
-            .next()
-            .filter(|_| caller.part_of.is_empty());
-        let release = host.and_then(|host| self.release_at(host.parse().ok()?));
+        let host = caller.host.parse().ok();
+        let release = host.and_then(|host| self.release_at(host));
         release.map_or_else(|| caller.part_of.clone(), |release| release.to_string())
     }
 

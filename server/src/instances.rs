@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use self::eureka_bridge::BridgeStatus;
+use self::imported::ImportStatus;
 use self::lease::forward::{self, Forwarder};
 use self::lease::keepalive::KeepaliveStreams;
 use self::lease::lessor_task::LessorTask;
@@ -16,7 +16,7 @@ use crate::tasks::Supervisor;
 
 mod broken_links;
 mod drain_expiry;
-pub mod eureka_bridge;
+pub mod imported;
 pub mod lease;
 pub mod sources;
 pub(crate) mod writer;
@@ -28,7 +28,7 @@ pub(crate) struct Instances {
     /// Expires leases while this replica leads.
     pub(crate) lessor: Arc<LessorTask>,
     pub(crate) sources: SourceStreams,
-    pub(crate) eureka_bridge: Mutex<BridgeStatus>,
+    pub(crate) imported: Mutex<ImportStatus>,
 }
 
 impl Instances {
@@ -41,7 +41,7 @@ impl Instances {
             keepalives: KeepaliveStreams::new(replica_id, Arc::clone(&lessor), sender),
             lessor,
             sources: SourceStreams::default(),
-            eureka_bridge: Mutex::default(),
+            imported: Mutex::default(),
         };
         (Arc::new(instances), forwarder)
     }

@@ -145,13 +145,14 @@ async fn send_when_unused(
                 .describe(&args.service)
                 .await
                 .unwrap_or_default();
-            if status
+            let profiles = status
                 .third_party_callers
                 .iter()
-                .any(|caller| caller.kind == eureka::CALLER_KIND)
-            {
-                extra = extra.saturating_add(eureka::CONFIRMS_WITHIN);
-            }
+                .filter_map(|caller| caller.profile);
+            let seconds = profiles
+                .map(|profile| profile.confirms_within_seconds)
+                .max();
+            extra = extra.saturating_add(Duration::from_secs(seconds.unwrap_or_default().into()));
         }
         sleep(RETRY_INTERVAL).await;
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use trimtab_tls::roles::TRUST_DOMAIN;
 
 use crate::output::table::NOTHING;
+use trimtab_registry::text::Identity;
 
 /// The end of the year 9999, in seconds since 1970.
 const LAST_SECOND: u64 = 253_402_300_799;
@@ -52,16 +53,8 @@ pub(crate) fn format_age(at: Option<SystemTime>) -> String {
 pub(crate) fn author(uses_tls: bool, identity: &str, actor: &str, reason: &str) -> String {
     let by = match (short_identity(identity), actor) {
         ("", "") => String::new(),
-        // A rollout is a part of the registry, and has no certificate.
-        ("", actor)
-            if uses_tls
-                && actor
-                    .strip_prefix("rollout ")
-                    .is_none_or(|id| id.parse::<u64>().is_err()) =>
-        {
-            format!(" by a client without TLS (says: {actor})")
-        }
-        ("", actor) => format!(" by {actor}"),
+        ("", actor) if uses_tls => format!(" by a client without TLS (says: {actor})"),
+        ("" | Identity::REGISTRY, actor) => format!(" by {actor}"),
         (identity, actor) => {
             let name = identity.rsplit('/').next().unwrap_or_default();
             // The default actor is user@host.
@@ -143,7 +136,14 @@ mod tests {
             plain(true),
             " by a client without TLS (says: operator/ann): why"
         );
-        assert_eq!(author(true, "", "rollout 7", ""), " by rollout 7");
+        assert_eq!(
+            author(true, Identity::REGISTRY, "rollout 7", ""),
+            " by rollout 7"
+        );
+        assert_eq!(
+            author(true, "", "rollout 7", ""),
+            " by a client without TLS (says: rollout 7)"
+        );
         let author = |identity, actor, reason| author(true, identity, actor, reason);
         assert_eq!(author(ann, "ann@laptop", "why"), " by operator/ann: why");
         assert_eq!(author(ann, "bob", ""), " by operator/ann (says: bob)");

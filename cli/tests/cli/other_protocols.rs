@@ -110,7 +110,9 @@ fn dns_follows_a_switch_and_is_waited_for() {
     let early = registry.run(&[&switch[..], &["--wait", "--timeout", "2s"]].concat());
     assert_eq!(early.code, Some(7), "{}", early.stderr);
     assert!(
-        early.stderr.contains("DNS clients may use older answers"),
+        early
+            .stderr
+            .contains("callers that poll or cache can need 10"),
         "{}",
         early.stderr
     );

@@ -223,6 +223,7 @@ impl State {
                         service: service.clone(),
                         revision: *confirmed,
                         kind: String::new(),
+                        profile: None,
                     });
                 }
             }

@@ -1,4 +1,5 @@
-//! The names of methods. Envoy has the same rules in `server/src/adapters/xds/call_stats/method.lua`.
+//! The names of methods. Envoy has the same rules in
+//! `server/src/adapters/xds/call_stats/method.lua`.
 
 /// The name for the calls of all methods that have no row of their own.
 pub const OTHER: &str = "other";

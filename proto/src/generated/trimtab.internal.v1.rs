@@ -221,8 +221,8 @@ pub mod query_response {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OriginCounts {
-    #[prost(enumeration = "CallerKind", tag = "1")]
-    pub kind: i32,
+    #[prost(enumeration = "Reconnects", tag = "1")]
+    pub reconnects: i32,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     #[prost(btree_map = "string, uint32", tag = "3")]
@@ -230,6 +230,8 @@ pub struct OriginCounts {
         ::prost::alloc::string::String,
         u32,
     >,
+    #[prost(uint32, tag = "4")]
+    pub within_seconds: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Loss {
@@ -417,7 +419,7 @@ pub struct AlarmsResponse {
     #[prost(message, repeated, tag = "3")]
     pub silent_sources: ::prost::alloc::vec::Vec<super::super::v1::SourceStatus>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallerCount {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
@@ -427,12 +429,8 @@ pub struct CallerCount {
     pub confirmed: u32,
     #[prost(uint32, tag = "4")]
     pub rejecting: u32,
-    #[prost(uint64, tag = "5")]
-    pub lowest_behind: u64,
-    #[prost(uint64, tag = "6")]
-    pub lowest_behind_by_dns: u64,
-    #[prost(uint64, tag = "7")]
-    pub lowest_behind_by_eureka: u64,
+    #[prost(btree_map = "uint32, uint64", tag = "5")]
+    pub lowest_behind: ::prost::alloc::collections::BTreeMap<u32, u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallsInFlight {
@@ -469,6 +467,10 @@ pub struct CallerAck {
     pub zone: ::prost::alloc::string::String,
     #[prost(string, tag = "10")]
     pub part_of: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "11")]
+    pub profile: ::core::option::Option<super::super::v1::CallerProfile>,
+    #[prost(string, tag = "12")]
+    pub host: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdentifyRequest {
@@ -530,32 +532,32 @@ pub struct ListOwnClientsResponse {
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum CallerKind {
+pub enum Reconnects {
     Unspecified = 0,
-    Crate = 1,
-    Xds = 2,
-    Eureka = 3,
+    AtOnce = 1,
+    WithBackoff = 2,
+    AtNextPoll = 3,
 }
-impl CallerKind {
+impl Reconnects {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "CALLER_KIND_UNSPECIFIED",
-            Self::Crate => "CALLER_KIND_CRATE",
-            Self::Xds => "CALLER_KIND_XDS",
-            Self::Eureka => "CALLER_KIND_EUREKA",
+            Self::Unspecified => "RECONNECTS_UNSPECIFIED",
+            Self::AtOnce => "RECONNECTS_AT_ONCE",
+            Self::WithBackoff => "RECONNECTS_WITH_BACKOFF",
+            Self::AtNextPoll => "RECONNECTS_AT_NEXT_POLL",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "CALLER_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "CALLER_KIND_CRATE" => Some(Self::Crate),
-            "CALLER_KIND_XDS" => Some(Self::Xds),
-            "CALLER_KIND_EUREKA" => Some(Self::Eureka),
+            "RECONNECTS_UNSPECIFIED" => Some(Self::Unspecified),
+            "RECONNECTS_AT_ONCE" => Some(Self::AtOnce),
+            "RECONNECTS_WITH_BACKOFF" => Some(Self::WithBackoff),
+            "RECONNECTS_AT_NEXT_POLL" => Some(Self::AtNextPoll),
             _ => None,
         }
     }

@@ -3223,6 +3223,30 @@ pub struct ThirdPartyCaller {
     pub refusal: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
     pub part_of: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "8")]
+    pub profile: ::core::option::Option<CallerProfile>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallerProfile {
+    #[prost(uint32, tag = "1")]
+    pub confirms_within_seconds: u32,
+    #[prost(bool, tag = "2")]
+    pub is_silent: bool,
+    #[prost(bool, tag = "3")]
+    pub is_link: bool,
+    #[prost(bool, tag = "4")]
+    pub follows_only_weights: bool,
+    #[prost(bool, tag = "5")]
+    pub lacks_least_loaded: bool,
+    #[prost(bool, tag = "6")]
+    pub lacks_hashing: bool,
+    #[prost(bool, tag = "7")]
+    pub lacks_subsets: bool,
+    #[prost(bool, tag = "8")]
+    pub lacks_ejection: bool,
+    #[prost(uint32, tag = "9")]
+    pub ejected_percent_max: u32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3357,6 +3381,9 @@ pub struct AcksResponse {
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint32, tag = "7")]
     pub absent: u32,
+    #[prost(message, optional, tag = "8")]
+    #[serde(rename = "extra_wait_ms", serialize_with = "crate::json::milliseconds")]
+    pub extra_wait: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3373,6 +3400,8 @@ pub struct Laggard {
     pub revision: u64,
     #[prost(string, tag = "6")]
     pub kind: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "7")]
+    pub profile: ::core::option::Option<CallerProfile>,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]

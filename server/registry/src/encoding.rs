@@ -277,6 +277,7 @@ scalar! {
     bool { bool: |flag| *flag, Ok; }
     u32 { u32: |number| *number, Ok; }
     u64 { u64: |number| *number, Ok; }
+    i64 { i64: |number| *number, Ok; }
     String { String: String::clone, Ok; }
     // A copy: a slice would keep the whole decoded snapshot in memory.
     Bytes { Bytes: Bytes::clone, |wire| Ok(Self::copy_from_slice(&wire)); }

@@ -94,7 +94,7 @@ impl Controller {
         services
     }
 
-    /// Sets the services whose Eureka callers still use an older route. A step begins when they
+    /// Sets the services whose polling callers still use an older route. A step begins when they
     /// follow.
     pub fn await_callers(&mut self, registry: &Registry, services: &[ServiceName]) {
         for (id, tracked) in &mut self.rollouts {

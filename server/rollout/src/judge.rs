@@ -43,8 +43,8 @@ pub struct Judge {
     services: Vec<Analysis>,
     /// Without `services` and `intervals`.
     state: RolloutCheckpoint,
-    /// Whether Eureka callers still use an older route. Calls are judged meanwhile, but the time of
-    /// a step does not begin.
+    /// Whether polling callers still use an older route. Calls are judged meanwhile, but the time
+    /// of a step does not begin.
     pub(crate) awaits_callers: bool,
     /// The dependency that likely causes the failures of a service, and the intervals since it has
     /// last failed.

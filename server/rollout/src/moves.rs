@@ -45,7 +45,7 @@ pub(crate) struct Situation<'a> {
     pub(crate) is_complete: bool,
     /// Whether this leader has seen the calls of one minute of the step.
     pub(crate) has_seen_a_minute: bool,
-    /// Whether Eureka callers do not use the weights of this step yet.
+    /// Whether polling callers do not use the weights of this step yet.
     pub(crate) awaits_callers: bool,
     /// The dependency that likely causes the failures of a service.
     pub(crate) dependency: Option<&'a LikelyCause>,
@@ -249,7 +249,7 @@ fn table(situation: &Situation<'_>) -> Decided {
         return wait(wait_limit(plan), too_few);
     }
     if situation.awaits_callers {
-        let message = "Eureka callers do not use the new weights yet";
+        let message = "callers that poll do not use the new weights yet";
         return wait(wait_limit(plan), Finding::new(Cause::Analysis, message));
     }
 

@@ -1,6 +1,8 @@
 //! Eureka's REST API, for Spring Cloud applications. docs/guides/eureka.md describes it for users.
 
+mod acks;
 mod bridge;
+mod callers;
 mod fetch;
 mod first_minute;
 mod format;

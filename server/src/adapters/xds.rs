@@ -9,6 +9,7 @@ mod load_reader;
 mod load_reports;
 pub mod names;
 mod node_info;
+pub mod program;
 mod report;
 pub mod resources;
 pub mod routing;

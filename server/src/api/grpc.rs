@@ -2,7 +2,7 @@
 
 pub(crate) mod cluster;
 pub mod discovery;
-pub(super) mod encoded_messages;
+pub(crate) mod encoded_messages;
 pub(crate) mod health;
 mod keepalive_stream;
 mod lease_cache;

@@ -140,9 +140,7 @@ impl AckCollector {
                 callers: count.callers as u32,
                 confirmed: count.confirmed as u32,
                 rejecting: count.rejecting as u32,
-                lowest_behind: count.lowest_behind.unwrap_or(0),
-                lowest_behind_by_dns: count.lowest_behind_by_dns.unwrap_or(0),
-                lowest_behind_by_eureka: count.lowest_behind_by_eureka.unwrap_or(0),
+                lowest_behind: count.lowest_behind,
             }
         });
         AcksResponse {

@@ -114,7 +114,7 @@ mod tests {
         let catalog = ServiceName::parse("catalog").expect("valid");
         loss.expected.update(
             &catalog,
-            &crate::callers::counts::Origin::Xds("shop".into()),
+            &crate::callers::counts::Origin::WithBackoff("shop".into()),
             |_| 3,
         );
         let losses = [loss];

@@ -2,15 +2,16 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1::{AcksResponse, CallerAck, CallsInFlight};
 use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::connected::in_flight::LONG_CALLS_ID;
-use crate::callers::connected::{DNS, process_key};
+use crate::callers::connected::process_key;
 use crate::callers::counts::CallerCounts;
+use crate::callers::kind;
 use crate::callers::wait_after_loss::{Cause, Loss, Returned};
 
 /// The callers of some services, over all replicas.
@@ -43,6 +44,8 @@ pub struct Acks {
     pub absent: u32,
     /// The reasons why there may be more callers, for operators.
     pub reasons_to_wait: Vec<String>,
+    /// How much longer than others the callers that poll or cache can need, if any is waited for.
+    pub extra_wait: Duration,
     /// Replicas that did not answer.
     pub unreachable: Vec<u64>,
     /// Those of them that are no reason to wait any more.
@@ -64,9 +67,9 @@ impl ClusterAcks {
             sum.callers += count.callers as usize;
             sum.confirmed += count.confirmed as usize;
             sum.rejecting += count.rejecting as usize;
-            sum.add_behind("", count.lowest_behind);
-            sum.add_behind(DNS, count.lowest_behind_by_dns);
-            sum.add_behind(CALLER_KIND, count.lowest_behind_by_eureka);
+            for (confirms_within_seconds, lowest) in count.lowest_behind {
+                sum.add_behind(confirms_within_seconds, lowest);
+            }
         }
         self.connected
             .add(&CallerCounts::from_messages(answer.connected));
@@ -121,7 +124,7 @@ impl ClusterAcks {
 
     pub fn count(&self, service: &ServiceName) -> CallerCount {
         let count = self.counts.get(service.as_str());
-        count.copied().unwrap_or_default()
+        count.cloned().unwrap_or_default()
     }
 
     pub fn callers_of(&self, service: &ServiceName) -> impl Iterator<Item = &CallerAck> {
@@ -165,12 +168,17 @@ impl ClusterAcks {
 
         let (mut absent, mut reasons_to_wait) = (CallerCounts::default(), Vec::new());
         let mut written_off = self.unreachable.clone();
+        let delays = laggards
+            .iter()
+            .map(|ack| kind::confirms_within(kind::profile(ack)));
+        let mut extra_wait = delays.max().unwrap_or_default();
         for loss in self.losses.values() {
             // Only another replica cannot reach it. Its own answer has its callers and losses.
             if loss.is_outage && self.answered.contains(&loss.replica) {
                 continue;
             }
             absent.raise_to(&loss.absent(&self.connected));
+            extra_wait = extra_wait.max(loss.next_poll_within());
             if let Some(reason_to_wait) = loss.reason_to_wait(&self.connected, returned) {
                 reasons_to_wait.push(reason_to_wait);
                 written_off.remove(&loss.replica);
@@ -189,6 +197,7 @@ impl ClusterAcks {
             laggards,
             absent: absent.fold(0, u32::saturating_add),
             reasons_to_wait,
+            extra_wait,
             unreachable: self.unreachable.iter().copied().collect(),
             written_off: written_off.into_iter().collect(),
         }

@@ -1,34 +1,31 @@
 //! The callers that are connected to this replica, and the revisions that they acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
-use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::{GroupName, PartOf, ServiceName};
 use trimtab_tls::Identity;
 
 use self::in_flight::CallsByGroup;
+use self::polling::PollingCallers;
 use crate::callers::connected::acked_revisions::{AckedRevisions, CallerCount};
-use crate::callers::counts::{CallerCounts, Origin};
-use crate::callers::eureka::EurekaCallers;
+use crate::callers::counts::CallerCounts;
+use crate::callers::kind::CallerKind;
 use crate::callers::wait_after_loss::CLIENTS_RETURN_WITHIN;
 use crate::sparse_map;
 
 pub mod acked_revisions;
 pub mod in_flight;
-mod polling;
+pub mod polling;
 
 /// A caller whose stream ended counts for this time. Its process may still run and use its last
 /// view. Clients are connected to another replica within 2 seconds.
 pub const BACK_WITHIN: Duration = Duration::from_secs(3);
-
-/// The kind of the caller that stands for all DNS clients.
-pub const DNS: &str = "DNS";
 
 /// Maximum number of callers of a service that are listed with id and name: those with the lowest
 /// revisions. A service can have 100,000.
@@ -42,15 +39,10 @@ const BROKEN_MAX: usize = 100_000;
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct ConnectionId(u64);
 
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CallerStats {
-    /// Callers with the client crate.
-    pub clients: u64,
-    /// gRPC's own clients and Envoys.
-    pub xds: u64,
-    /// 1 while DNS clients may use an answer.
-    pub dns: u64,
-    pub eureka: u64,
+    /// Numbers of callers, by [`CallerKind::protocol`].
+    pub by_protocol: BTreeMap<&'static str, u64>,
     /// Callers that refused the last update.
     pub refusing: u64,
     /// Number of refused updates since the start.
@@ -67,6 +59,7 @@ pub enum Protocol {
 #[derive(Debug)]
 pub struct ConnectedCallers {
     table: Mutex<Table>,
+    polling: RwLock<Vec<Arc<dyn PollingCallers>>>,
     changed: watch::Sender<u64>,
     /// For each [`Protocol`], whether a caller was refused since [`ConnectedCallers::take_shed`].
     shed: [AtomicBool; 2],
@@ -80,9 +73,7 @@ struct Table {
     /// Increases with each change of `counts`.
     counts_version: u64,
     callers: HashMap<ConnectionId, Caller>,
-    /// The callers of the Eureka list of each audience.
-    eureka: [EurekaCallers; 2],
-    /// xDS clients on their streams of load reports.
+    /// Callers that report their calls on a second stream.
     reporters: HashMap<ConnectionId, Caller>,
     /// Callers whose streams broke.
     broken: HashMap<ConnectionId, Caller>,
@@ -148,8 +139,9 @@ impl Table {
     fn close(&mut self, connection: ConnectionId) -> Option<Caller> {
         let caller = self.callers.remove(&connection)?;
         for service in caller.confirmed.keys() {
-            self.counts
-                .update(service, &caller.origin, |count| count.saturating_sub(1));
+            self.counts.update(service, &caller.kind.origin, |count| {
+                count.saturating_sub(1)
+            });
             self.counts_version += 1;
         }
         Some(caller)
@@ -162,19 +154,17 @@ struct Caller {
     /// As in `trimtab.v1.Hello`. Only streams with the same id and secret belong to one process.
     secret: u64,
     name: String,
-    kind: String,
+    kind: CallerKind,
     zone: Box<str>,
     part_of: Option<PartOf>,
-    origin: Origin,
     confirmed: HashMap<ServiceName, u64>,
     refusals: HashMap<ServiceName, String>,
     in_flight: CallsByGroup,
 }
 
 impl Caller {
-    fn new(id: String, secret: u64, name: String, kind: String) -> Caller {
+    fn new(id: String, secret: u64, name: String, kind: CallerKind) -> Caller {
         Caller {
-            origin: Origin::default(),
             zone: Box::default(),
             part_of: None,
             id,
@@ -196,6 +186,7 @@ impl Default for ConnectedCallers {
     fn default() -> ConnectedCallers {
         ConnectedCallers {
             table: Mutex::default(),
+            polling: RwLock::default(),
             changed: watch::Sender::new(0),
             shed: Default::default(),
         }
@@ -209,35 +200,26 @@ impl ConnectedCallers {
         self.changed.subscribe()
     }
 
-    /// A DNS client asked for the first time.
-    pub fn connect(&self, caller_id: String, name: String, kind: String) -> ConnectionId {
+    /// A caller of an adapter has connected.
+    pub fn connect(&self, caller_id: String, name: String, kind: CallerKind) -> ConnectionId {
         self.open(Caller::new(caller_id, 0, name, kind))
-    }
-
-    /// A client opened an xDS stream.
-    pub fn connect_xds(
-        &self,
-        caller_id: String,
-        name: String,
-        kind: String,
-        host: IpAddr,
-    ) -> ConnectionId {
-        self.open(Caller {
-            origin: Origin::Xds(format!("{name} ({kind}) at {host}").into()),
-            ..Caller::new(caller_id, 0, name, kind)
-        })
     }
 
     /// A client with the client crate opened a watch stream.
     pub fn connect_client(&self, caller_id: String, secret: u64, name: String) -> ConnectionId {
-        // 0 is for DNS and xDS callers.
-        self.open(Caller::new(caller_id, secret.max(1), name, String::new()))
+        // The callers of adapters have the secret 0.
+        self.open(Caller::new(
+            caller_id,
+            secret.max(1),
+            name,
+            CallerKind::client(),
+        ))
     }
 
     /// Marks a caller as a link, for which changes wait only a short time.
     pub fn mark_as_link(&self, connection: ConnectionId) {
         if let Some(caller) = self.lock().callers.get_mut(&connection) {
-            trimtab_proto::link::CALLER_KIND.clone_into(&mut caller.kind);
+            caller.kind = CallerKind::link();
         }
     }
 
@@ -274,16 +256,8 @@ impl ConnectedCallers {
         for (acked, connection) in behind {
             // A caller whose stream broke may have confirmed the revision at another replica.
             if let Some(caller) = table.callers.get(&connection) {
-                count.add_behind(&caller.kind, acked);
-            }
-        }
-        for caller in table.polling(service) {
-            count.callers += 1;
-            count.rejecting += usize::from(caller.ignores_hashes);
-            if caller.revision >= revision {
-                count.confirmed += 1;
-            } else {
-                count.add_behind(CALLER_KIND, caller.revision);
+                let profile = caller.kind.profile.unwrap_or_default();
+                count.add_behind(profile.confirms_within_seconds, acked);
             }
         }
         let rejecting = table
@@ -293,6 +267,9 @@ impl ConnectedCallers {
         count.rejecting += rejecting
             .filter(|caller| caller.refusals.contains_key(service))
             .count();
+        drop(table);
+
+        self.count_polling(service, revision, &mut count);
         count
     }
 
@@ -359,7 +336,7 @@ impl ConnectedCallers {
                 .or_insert_with_key(|service| {
                     table
                         .counts
-                        .update(service, &caller.origin, |count| count + 1);
+                        .update(service, &caller.kind.origin, |count| count + 1);
                     table.counts_version += 1;
                     table.acked.add(service, connection, 0);
                     0
@@ -376,9 +353,9 @@ impl ConnectedCallers {
             caller.refusals.remove(service);
             sparse_map::shrink(&mut caller.refusals);
             sparse_map::shrink(&mut caller.confirmed);
-            table
-                .counts
-                .update(service, &caller.origin, |count| count.saturating_sub(1));
+            table.counts.update(service, &caller.kind.origin, |count| {
+                count.saturating_sub(1)
+            });
             table.counts_version += 1;
             table.acked.remove(service, connection, revision);
         }
@@ -429,6 +406,7 @@ impl ConnectedCallers {
 
     /// The ack of each caller of a service. A caller with two streams counts once.
     pub fn confirmations(&self, now: Duration, service: &ServiceName) -> Vec<CallerAck> {
+        let polling = self.polling_acks(service);
         let mut table = self.lock();
         table.forget_broken(now);
         let mut newest: HashMap<u64, (u64, &Caller)> = HashMap::new();
@@ -445,7 +423,8 @@ impl ConnectedCallers {
         let acks = newest.into_iter().enumerate();
         let acks = acks.map(|(index, (key, (revision, caller)))| {
             let ack = CallerAck {
-                kind: caller.kind.clone(),
+                kind: caller.kind.name.clone(),
+                profile: caller.kind.profile,
                 service: service.to_string(),
                 revision,
                 ..CallerAck::default()
@@ -468,27 +447,25 @@ impl ConnectedCallers {
                 CallerAck { secret: key, ..ack }
             }
         });
-        acks.chain(table.polling_acks(service)).collect()
+        acks.chain(polling).collect()
     }
 
-    /// Numbers of callers by kind.
     pub fn caller_stats(&self) -> CallerStats {
+        let mut caller_stats = CallerStats::default();
+        for callers in self.polling.read().iter() {
+            *caller_stats
+                .by_protocol
+                .entry(callers.kind().protocol)
+                .or_default() += callers.count() as u64;
+        }
+
         let table = self.lock();
-        let mut caller_stats = CallerStats {
-            refusals: table.refusals,
-            eureka: table
-                .eureka
-                .iter()
-                .map(|callers| callers.count() as u64)
-                .sum(),
-            ..CallerStats::default()
-        };
+        caller_stats.refusals = table.refusals;
         for caller in table.callers.values() {
-            match caller.kind.as_str() {
-                "" => caller_stats.clients += 1,
-                DNS => caller_stats.dns += 1,
-                _ => caller_stats.xds += 1,
-            }
+            *caller_stats
+                .by_protocol
+                .entry(caller.kind.protocol)
+                .or_default() += 1;
             caller_stats.refusing += u64::from(!caller.refusals.is_empty());
         }
         caller_stats
@@ -517,9 +494,9 @@ impl ConnectedCallers {
 /// Identifies a process on all replicas: a hash of its id and secret. Without an id, the secret is
 /// the hash.
 ///
-/// DNS and xDS callers have no secret, so their hash can be computed. It is always odd, and that of
-/// other callers is even. Otherwise a client could choose its own secret so that it has the hash of
-/// such a caller, and acknowledge for it.
+/// The callers of adapters have no secret, so their hash can be computed. It is always odd, and
+/// that of other callers is even. Otherwise a client could choose its own secret so that it has the
+/// hash of such a caller, and acknowledge for it.
 pub(super) fn process_key(caller_id: &str, secret: u64) -> u64 {
     let id = trimtab_proto::checksum(caller_id.as_bytes());
     match (caller_id, secret) {

@@ -4,18 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use trimtab_proto::internal::v1::{CallerKind, OriginCounts};
+use trimtab_proto::internal::v1::{OriginCounts, Reconnects};
 use trimtab_registry::name::ServiceName;
 
-/// What stays the same when a caller reconnects.
+/// How a caller returns after the loss of its replica, and what stays the same then.
 #[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Origin {
-    /// The client crate. The DNS resolvers of a replica count as one such caller.
+    /// It looks for another replica at once, as the client crate does.
     #[default]
-    Crate,
-    /// With the node id, the program and the host. Several processes can share them.
-    Xds(Arc<str>),
-    Eureka,
+    AtOnce,
+    /// It waits longer after each attempt. The text has its node id, its program and its host.
+    /// Several processes can share them.
+    WithBackoff(Arc<str>),
+    /// It asks another replica at its next poll, and cannot be told from a new caller there.
+    AtNextPoll { kind: Arc<str>, within_seconds: u32 },
 }
 
 /// Numbers of open streams. A clone shares its memory.
@@ -59,9 +61,9 @@ impl CallerCounts {
         CallerCounts(entries.map(|(key, count)| (key.clone(), *count)).collect())
     }
 
-    pub fn has_xds_callers(&self) -> bool {
+    pub fn has_callers_with_backoff(&self) -> bool {
         self.iter()
-            .any(|(_, origin, _)| matches!(origin, Origin::Xds(_)))
+            .any(|(_, origin, _)| matches!(origin, Origin::WithBackoff(_)))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&ServiceName, &Origin, u32)> {
@@ -76,14 +78,18 @@ impl CallerCounts {
             services.insert(service.to_string(), count);
         }
         let message = |(origin, services): (&Origin, _)| {
-            let (kind, name) = match origin {
-                Origin::Crate => (CallerKind::Crate, ""),
-                Origin::Xds(name) => (CallerKind::Xds, &**name),
-                Origin::Eureka => (CallerKind::Eureka, ""),
+            let (reconnects, name, within_seconds) = match origin {
+                Origin::AtOnce => (Reconnects::AtOnce, "", 0),
+                Origin::WithBackoff(name) => (Reconnects::WithBackoff, &**name, 0),
+                Origin::AtNextPoll {
+                    kind,
+                    within_seconds,
+                } => (Reconnects::AtNextPoll, &**kind, *within_seconds),
             };
             OriginCounts {
-                kind: kind.into(),
+                reconnects: reconnects.into(),
                 name: name.to_owned(),
+                within_seconds,
                 services,
             }
         };
@@ -94,10 +100,15 @@ impl CallerCounts {
     pub fn from_messages(messages: Vec<OriginCounts>) -> CallerCounts {
         let mut counts = CallerCounts::default();
         for message in messages {
-            let origin = match message.kind() {
-                CallerKind::Crate => Origin::Crate,
-                CallerKind::Xds | CallerKind::Unspecified => Origin::Xds(message.name.into()),
-                CallerKind::Eureka => Origin::Eureka,
+            let origin = match message.reconnects() {
+                Reconnects::AtOnce => Origin::AtOnce,
+                Reconnects::WithBackoff | Reconnects::Unspecified => {
+                    Origin::WithBackoff(message.name.into())
+                }
+                Reconnects::AtNextPoll => Origin::AtNextPoll {
+                    kind: message.name.into(),
+                    within_seconds: message.within_seconds,
+                },
             };
             for (service, count) in message.services {
                 if let Ok(service) = ServiceName::parse(&service) {

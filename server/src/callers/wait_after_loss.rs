@@ -27,10 +27,6 @@ pub const XDS_RETURNS_WITHIN: Duration = Duration::from_secs(150);
 /// waits 20 seconds for the answer. Then it may try the same replica again. Measured: 350 seconds.
 pub const XDS_LEAVES_HUNG_WITHIN: Duration = Duration::from_secs(420);
 
-/// Maximum time for a Eureka caller to poll another replica. Any new caller would count for it, so
-/// commands wait that long.
-const EUREKA_RETURNS_WITHIN: Duration = Duration::from_secs(70);
-
 /// Maximum number of origins that one message names.
 const NAMED_MAX: usize = 5;
 
@@ -97,29 +93,40 @@ impl Loss {
 
     fn time_left(&self, origin: &Origin) -> Duration {
         match origin {
-            Origin::Crate => self.uncounted_for(),
-            Origin::Xds(_) => self.counted_for(),
-            Origin::Eureka => match self.cause {
+            Origin::AtOnce => self.uncounted_for(),
+            Origin::WithBackoff(_) => self.counted_for(),
+            Origin::AtNextPoll { within_seconds, .. } => match self.cause {
                 Cause::Hung | Cause::Stopped | Cause::Unspecified => {
-                    EUREKA_RETURNS_WITHIN.saturating_sub(self.age)
+                    Duration::from_secs((*within_seconds).into()).saturating_sub(self.age)
                 }
                 Cause::XdsPortClosed | Cause::Shed | Cause::ShedXds => Duration::ZERO,
             },
         }
     }
 
+    /// The remaining time in which callers that poll may be lost. Any new caller would count for
+    /// one of them, so commands wait that long.
+    pub fn next_poll_within(&self) -> Duration {
+        let origins = self.expected.iter().map(|(_, origin, _)| origin);
+        origins
+            .filter(|origin| matches!(origin, Origin::AtNextPoll { .. }))
+            .map(|origin| self.time_left(origin))
+            .max()
+            .unwrap_or_default()
+    }
+
     /// Why a caller may use an older route because of this loss. `None` if none can.
     pub fn reason_to_wait(&self, connected: &CallerCounts, returned: Returned) -> Option<String> {
         let absent = self.absent(connected);
-        let may_stand_in =
-            returned == Returned::ByTime && self.expected.has_xds_callers() && !self.is_over();
-        let waits_for_xds = may_stand_in || absent.has_xds_callers();
-        let waits_for_eureka = !self.time_left(&Origin::Eureka).is_zero()
-            && (self.expected.iter()).any(|(_, origin, _)| *origin == Origin::Eureka);
+        let may_stand_in = returned == Returned::ByTime
+            && self.expected.has_callers_with_backoff()
+            && !self.is_over();
+        let waits_for_xds = may_stand_in || absent.has_callers_with_backoff();
+        let waits_for_poll = !self.next_poll_within().is_zero();
         let left = if waits_for_xds {
             self.counted_for()
-        } else if waits_for_eureka {
-            self.time_left(&Origin::Eureka)
+        } else if waits_for_poll {
+            self.next_poll_within()
         } else {
             self.uncounted_for()
         };
@@ -135,8 +142,8 @@ impl Loss {
         };
         let callers = match named(&absent) {
             Some(named) => format!("Not connected again: {named}. They"),
-            None if may_stand_in || waits_for_eureka => {
-                "Its xDS or Eureka callers cannot be told from new ones. They".to_owned()
+            None if may_stand_in || waits_for_poll => {
+                "Some of its callers cannot be told from new ones. They".to_owned()
             }
             None => "Its callers".to_owned(),
         };
@@ -161,9 +168,9 @@ fn named(callers: &CallerCounts) -> Option<String> {
         *origins.entry(origin).or_default() += u64::from(count);
     }
     let name = |(origin, count): (&&Origin, &u64)| match origin {
-        Origin::Crate => format!("{count} × client crate"),
-        Origin::Xds(name) => format!("{count} × {}", quoted(name)),
-        Origin::Eureka => format!("{count} × Eureka"),
+        Origin::AtOnce => format!("{count} × client crate"),
+        Origin::WithBackoff(name) => format!("{count} × {}", quoted(name)),
+        Origin::AtNextPoll { kind, .. } => format!("{count} × {kind}"),
     };
     let mut named: Vec<String> = origins.iter().take(NAMED_MAX).map(name).collect();
     if origins.len() > NAMED_MAX {

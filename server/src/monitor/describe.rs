@@ -18,6 +18,7 @@ use trimtab_registry::view::ServiceView;
 
 use crate::callers::cluster_acks::{Acks, ClusterAcks};
 use crate::callers::connected::acked_revisions::CallerCount;
+use crate::callers::kind;
 use crate::convert;
 use crate::monitor::alarms;
 use crate::monitor::alarms::callers::CallerFacts;
@@ -80,7 +81,10 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
     count.confirmed += facts.acks.confirmed();
     count.rejecting += rejecting.len();
     for caller in &facts.acks.laggards {
-        count.add_behind(&caller.kind, caller.revision);
+        count.add_behind(
+            kind::profile(caller).confirms_within_seconds,
+            caller.revision,
+        );
     }
     let callers = CallerFacts {
         count,
@@ -90,7 +94,7 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
     let mut described = service_health::sum_up(match state {
         ServiceState::Routed(view) => routed(view, facts.load.of(name), details, &callers),
         ServiceState::Unrouted(revision, groups) => {
-            unrouted(name, *revision, groups, &details.stored, count)
+            unrouted(name, *revision, groups, &details.stored, &callers.count)
         }
     });
     let failing = &facts.load.failing_dependencies;
@@ -190,7 +194,7 @@ fn unrouted(
     revision: u64,
     groups: &Tallies,
     stored: &StoredState,
-    callers: CallerCount,
+    callers: &CallerCount,
 ) -> DescribeResponse {
     let groups = groups.iter().map(|(group, tally)| GroupStatus {
         gone_for: stored.gone.get(group).copied().map(convert::duration),

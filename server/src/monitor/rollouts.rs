@@ -20,7 +20,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Rollout;
 use trimtab_registry::state::Registry;
 
-use crate::callers::connected::DNS;
+use crate::callers::kind;
 use crate::errors::{from_invalid, from_rejection};
 use crate::monitor::Monitor;
 use crate::monitor::describe_rollout::describe;
@@ -198,13 +198,16 @@ impl Monitor {
                 .service(service)
                 .into_iter()
                 .flat_map(|found| found.instances());
-            if callers.callers_of(service).any(|caller| caller.kind == DNS)
+            if let Some(silent) = callers
+                .callers_of(service)
+                .find(|caller| kind::profile(caller).is_silent)
                 && !instances
                     .any(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some())
             {
                 rollout.warnings.push(format!(
-                    "{service} has callers that use DNS. They report nothing, so their calls are \
-                     not judged. Instances with --metrics count them"
+                    "{service} has callers that use {}. They report nothing, so their calls are \
+                     not judged. Instances with --metrics count them",
+                    silent.kind
                 ));
             }
         }

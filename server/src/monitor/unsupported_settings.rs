@@ -7,7 +7,7 @@ use trimtab_proto::v1::UnsupportedSetting;
 use trimtab_registry::policy::Balancing;
 use trimtab_registry::route::Route;
 
-use crate::callers::program::{EJECTED_PERCENT_MAX, Family, Feature, Program};
+use crate::callers::kind;
 
 /// Maximum number of callers that are named for one setting and kind.
 const NAMES_MAX: usize = 5;
@@ -105,41 +105,37 @@ impl Setting {
 
     /// Why a caller cannot obey this setting, which is on. `None` if it can.
     fn obstacle(self, route: &Route, caller: &CallerAck) -> Option<&'static str> {
-        // A link makes no calls.
-        if caller.kind == trimtab_proto::link::CALLER_KIND {
+        let profile = kind::profile(caller);
+        if profile.is_link {
             return None;
         }
-        let program = Program::of(&caller.kind);
-        let unless = |feature, reason| (!program.has(feature)).then_some(reason);
-        match (self, program.family) {
-            (Setting::MaxEjected, Family::Dns | Family::Eureka | Family::GrpcJava) => None,
-            (_, Family::Dns) => Some("DNS answers follow only the weights and the fallback"),
-            (_, Family::Eureka) => {
-                Some("the Eureka list follows only the weights and the fallback")
+
+        let policy = &route.policy;
+        match self {
+            Setting::MaxEjected => {
+                let is_limited = profile.ejected_percent_max > 0
+                    && profile.ejected_percent_max < policy.outliers.max_ejected_percent.get();
+                is_limited.then_some("it ejects a smaller part of a group")
+            }
+            _ if profile.follows_only_weights => {
+                Some("it follows only the weights and the fallback")
             }
             // The zone of a caller without an id is not known.
-            (Setting::PreferZone, _) => (caller.zone.is_empty() && !caller.caller_id.is_empty())
+            Setting::PreferZone => (caller.zone.is_empty() && !caller.caller_id.is_empty())
                 .then_some("no zone is set, so calls go to all zones"),
-            (_, Family::Crate) | (Setting::SlowStart | Setting::Rules, _) => None,
-            (Setting::Balancing, _) if route.policy.balancing == Balancing::LeastLoaded => {
-                let reason = "no least-request balancer, so instances are used in turn";
-                unless(Feature::LeastRequest, reason)
-            }
-            (Setting::Balancing, _) => {
-                let reason = "no ring hash balancer, so instances are used in turn";
-                unless(Feature::RingHash, reason)
-            }
-            (Setting::Subset, _) => Some("xDS clients connect to all instances"),
-            (Setting::EjectAfter, Family::GrpcJava) => Some(
-                "its outlier detection loses calls, so it is off. An instance that fails keeps its calls",
+            Setting::Balancing if policy.balancing == Balancing::LeastLoaded => profile
+                .lacks_least_loaded
+                .then_some("no least-request balancer, so instances are used in turn"),
+            Setting::Balancing => profile
+                .lacks_hashing
+                .then_some("no ring hash balancer, so instances are used in turn"),
+            Setting::Subset => profile
+                .lacks_subsets
+                .then_some("it connects to all instances"),
+            Setting::EjectAfter => profile.lacks_ejection.then_some(
+                "no usable outlier detection, so an instance that fails keeps its calls",
             ),
-            (Setting::EjectAfter, _) => {
-                let reason = "no outlier detection, so an instance that fails keeps its calls";
-                unless(Feature::OutlierDetection, reason)
-            }
-            (Setting::MaxEjected, _) => (route.policy.outliers.max_ejected_percent.get()
-                > EJECTED_PERCENT_MAX)
-                .then_some("xDS clients eject at most 50% of a group"),
+            Setting::SlowStart | Setting::Rules => None,
         }
     }
 
@@ -175,22 +171,22 @@ impl Setting {
 
 #[cfg(test)]
 mod tests {
+    use trimtab_proto::v1::CallerProfile;
     use trimtab_registry::name::GroupName;
     use trimtab_registry::policy::{RoutePolicy, Span, SubsetSize};
 
     use super::*;
 
-    const PYTHON: &str = "gRPC C-core linux Python C-core 59.0.0 Python 1.86.1";
-
     fn route(policy: RoutePolicy) -> Route {
         Route::whole(GroupName::parse("v1").expect("valid"), policy)
     }
 
-    fn caller(kind: &str, zone: &str) -> CallerAck {
+    fn caller(profile: CallerProfile, zone: &str) -> CallerAck {
         CallerAck {
             caller_id: "cart#1".to_owned(),
             name: "cart".to_owned(),
-            kind: kind.to_owned(),
+            kind: "client 1.0".to_owned(),
+            profile: Some(profile),
             zone: zone.to_owned(),
             ..CallerAck::default()
         }
@@ -204,21 +200,41 @@ mod tests {
             slow_start: Span::from_millis("slow_start", 1_000).expect("valid"),
             ..RoutePolicy::default()
         });
-        for (kind, zone, expected) in [
-            ("", "a", ""),
-            ("", "", "prefer-zone"),
-            ("envoy 1.40.0", "a", "subset"),
-            (PYTHON, "", "balancing prefer-zone subset"),
-            ("gRPC Go 1.44.0", "a", "balancing subset eject-after"),
+        let complete = CallerProfile::default();
+        let old = CallerProfile {
+            lacks_least_loaded: true,
+            lacks_subsets: true,
+            lacks_ejection: true,
+            ..complete
+        };
+        let plain = CallerProfile {
+            follows_only_weights: true,
+            ..complete
+        };
+        let limited = CallerProfile {
+            ejected_percent_max: 1,
+            ..complete
+        };
+        let link = CallerProfile {
+            is_link: true,
+            ..complete
+        };
+
+        for (profile, zone, expected) in [
+            (complete, "a", ""),
+            (complete, "", "prefer-zone"),
+            (old, "a", "balancing subset eject-after"),
             (
-                "DNS",
+                plain,
                 "",
                 "balancing prefer-zone subset slow-start eject-after",
             ),
+            (limited, "a", "max-ejected"),
+            (link, "", ""),
         ] {
-            let found = list(&route, &[&caller(kind, zone)]).into_iter();
+            let found = list(&route, &[&caller(profile, zone)]).into_iter();
             let settings: Vec<String> = found.map(|found| found.setting).collect();
-            assert_eq!(settings.join(" "), expected, "{kind}");
+            assert_eq!(settings.join(" "), expected, "{profile:?}");
         }
     }
 
@@ -229,12 +245,15 @@ mod tests {
             subset_size: SubsetSize::new("subset", 5).expect("valid"),
             ..RoutePolicy::default()
         });
-        let python = caller(PYTHON, "");
-        let expected = format!(
-            "subset is not obeyed by {PYTHON}: xDS clients connect to all instances. \
-             Callers (2): cart"
-        );
-        assert_eq!(warnings(&before, &after, &[&python, &python]), [expected]);
-        assert!(warnings(&after, &before, &[&python]).is_empty());
+        let profile = CallerProfile {
+            lacks_least_loaded: true,
+            lacks_subsets: true,
+            ..CallerProfile::default()
+        };
+        let cart = caller(profile, "");
+        let expected =
+            "subset is not obeyed by client 1.0: it connects to all instances. Callers (2): cart";
+        assert_eq!(warnings(&before, &after, &[&cart, &cart]), [expected]);
+        assert!(warnings(&after, &before, &[&cart]).is_empty());
     }
 }

@@ -16,6 +16,8 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
 use crate::callers::cluster_acks::Acks;
+use crate::callers::kind;
+use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::Monitor;
 
@@ -117,7 +119,7 @@ impl Following {
         let is_late = self.opened.elapsed() >= link::CONFIRMS_WITHIN;
         let late = acks
             .laggards
-            .extract_if(.., |caller| is_late && caller.kind == link::CALLER_KIND);
+            .extract_if(.., |caller| is_late && kind::profile(caller).is_link);
         let warnings = Vec::from_iter(late.map(|link| {
             format!("the link {} has not confirmed the change: callers in its region may still use the earlier instances of {}", link.name, link.service)
         }));
@@ -185,6 +187,7 @@ fn message(acks: Acks) -> AcksResponse {
                 service: caller.service.clone(),
                 revision: caller.revision,
                 kind: caller.kind.clone(),
+                profile: caller.profile,
             })
             .collect(),
         unreachable_replicas: acks.unreachable.clone(),
@@ -194,5 +197,8 @@ fn message(acks: Acks) -> AcksResponse {
             .chain(acks.reasons_to_wait.iter().cloned())
             .collect(),
         absent: acks.absent,
+        // Whole seconds, because each change of the response is sent.
+        extra_wait: (!acks.extra_wait.is_zero())
+            .then(|| convert::duration(Duration::from_secs(acks.extra_wait.as_secs()))),
     }
 }

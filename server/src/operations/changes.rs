@@ -43,7 +43,7 @@ impl Operations {
             command
                 .shifts
                 .iter()
-                .filter_map(|shift| self.instances.eureka_bridge.lock().unmoved(&shift.service)),
+                .filter_map(|shift| self.instances.imported.lock().warning(&shift.service)),
         );
         if let (Some(failures), false) = (&failures, command.change.force) {
             return Err(unless_forced(Reason::Refused, failures.clone()));

@@ -15,8 +15,8 @@ use crate::auth::client_connection::ClientConnection;
 use crate::errors::from_rejection;
 use crate::operations::Operations;
 
-/// The client that requests a change. The default is the replica itself.
-#[derive(Debug, Default)]
+/// The client that requests a change.
+#[derive(Debug)]
 pub(crate) struct Principal {
     identity: Identity,
     /// Set if the client is a deployer, or a source that may deploy.
@@ -24,6 +24,14 @@ pub(crate) struct Principal {
 }
 
 impl Principal {
+    /// The replica itself.
+    pub(crate) fn registry() -> Principal {
+        Principal {
+            identity: Identity::registry(),
+            deployer: None,
+        }
+    }
+
     /// The client that sent a request.
     pub(crate) fn of(extensions: &http::Extensions) -> Result<Principal, Status> {
         let client = ClientConnection::of(extensions)?;

@@ -12,7 +12,6 @@ use tonic::Status;
 use tracing::{debug, info};
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
-use trimtab_proto::eureka;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::v1::{ChangeOptions, DescribeRequest, Severity, TeardownRequest};
 use trimtab_registry::command::{Command, MoveRollout};
@@ -96,7 +95,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         operations
             .callers
             .poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT),
-        with_eureka_callers_behind(operations, &registry, &services)
+        with_polling_callers_behind(operations, &registry, &services)
     );
     let (controller, now_ms) = (
         Arc::clone(&operations.monitor.analysis),
@@ -147,20 +146,24 @@ fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
     }
 }
 
-/// The services whose Eureka callers have not confirmed a recent change. A later caller raises an
-/// alarm.
-async fn with_eureka_callers_behind(
+/// The services with callers that poll, and have not confirmed a recent change. A later caller
+/// raises an alarm.
+async fn with_polling_callers_behind(
     operations: &Operations,
     registry: &Registry,
     services: &[ServiceName],
 ) -> Vec<ServiceName> {
+    let Some(seconds) = operations.callers.connected.polls_confirm_within_seconds() else {
+        return Vec::new();
+    };
+
     let recent = services.iter().filter_map(|name| {
         let newest = registry.service(name)?.history().next()?;
         let age = Duration::from_millis(wall_clock::now_ms().abs_diff(newest.at_ms));
-        (age < eureka::CONFIRMS_WITHIN).then(|| (name.clone(), newest.revision.0))
+        (age.as_secs() < seconds.into()).then(|| (name.clone(), newest.revision.0))
     });
     let (mut recent, revisions): (Vec<_>, Vec<_>) = recent.unzip();
-    if recent.is_empty() || operations.net.listeners.eureka.is_none() {
+    if recent.is_empty() {
         return Vec::new();
     }
     if let Ok(acks) = timeout(
@@ -169,7 +172,7 @@ async fn with_eureka_callers_behind(
     )
     .await
     {
-        recent.retain(|service| acks.count(service).lowest_behind_by_eureka.is_some());
+        recent.retain(|service| acks.count(service).lowest_behind.contains_key(&seconds));
     }
     recent
 }
@@ -216,6 +219,6 @@ async fn tear_down_if_healthy(
         let reason = format!("the service has an alarm: {}", alarm.message);
         return Err(Status::failed_precondition(reason));
     }
-    operations.teardown(Principal::default(), request).await?;
+    operations.teardown(Principal::registry(), request).await?;
     Ok(())
 }

@@ -29,7 +29,7 @@ impl Operations {
         let unmoved = command
             .canaries
             .iter()
-            .find_map(|canary| self.instances.eureka_bridge.lock().unmoved(&canary.service));
+            .find_map(|canary| self.instances.imported.lock().warning(&canary.service));
         if let Some(reason) = unmoved {
             return Err(Status::failed_precondition(format!(
                 "{reason}, and a rollout cannot judge them. Move or stop them first"

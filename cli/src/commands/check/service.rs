@@ -1,6 +1,6 @@
 //! The checks of one service: its instances, callers, reports and metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
@@ -8,7 +8,7 @@ use trimtab_proto::v1::{
     AllowedNamespace, DescribeResponse, FallbackPolicy, InspectMetricsRequest,
     InspectMetricsResponse, InstanceStatus, ListSourcesResponse, QueryResult,
 };
-use trimtab_proto::{eureka, link, metrics_endpoint, urgency};
+use trimtab_proto::{link, metrics_endpoint, urgency};
 
 use super::{Check, registry};
 use crate::error::{CliError, ExitCode};
@@ -202,7 +202,7 @@ fn callers(status: &DescribeResponse) -> Check {
     let links = status
         .third_party_callers
         .iter()
-        .filter(|caller| caller.kind == link::CALLER_KIND);
+        .filter(|caller| caller.profile.is_some_and(|profile| profile.is_link));
     if status.callers as usize <= links.count() {
         let advice = "Weights move only the calls of connected callers. Connect them by the client crate, xDS, Envoy, Eureka or DNS";
         return Check::failed(
@@ -259,12 +259,14 @@ fn callers(status: &DescribeResponse) -> Check {
 
 fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
     let (service, totals) = (&status.service, status.totals.unwrap_or_default());
-    let is_silent = |kind: &str| kind == "DNS" || kind == eureka::CALLER_KIND;
-    let silent = status
+    let silent: BTreeSet<&str> = status
         .third_party_callers
         .iter()
-        .filter(|caller| is_silent(&caller.kind))
-        .count();
+        .filter(|caller| caller.profile.is_some_and(|profile| profile.is_silent))
+        .map(|caller| caller.kind.as_str())
+        .collect();
+    let silent = silent.into_iter().collect::<Vec<_>>().join(" and ");
+
     if totals.calls > 0 && !totals.is_scraped {
         Check::passed(
             "reports",
@@ -273,7 +275,7 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
                 format_rate(super::forecast::rate(status))
             ),
         )
-    } else if silent == 0 {
+    } else if silent.is_empty() {
         let message = format!("no call to {service} was reported in the last 10 seconds");
         Check::warning(
             "reports",
@@ -282,13 +284,13 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
         )
     } else if matches!(metrics, Metrics::None) {
         let message = format!(
-            "DNS and Eureka callers report nothing, so a rollout of {service} would see no calls"
+            "{silent} callers report nothing, so a rollout of {service} would see no calls"
         );
         Check::failed("reports", message, "Start the instances with --metrics")
     } else {
         Check::passed(
             "reports",
-            "DNS and Eureka callers report nothing, so a rollout reads the metrics instead",
+            format!("{silent} callers report nothing, so a rollout reads the metrics instead"),
         )
     }
 }

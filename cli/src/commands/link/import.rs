@@ -155,7 +155,7 @@ async fn until_unused(
         let links = answer
             .laggards
             .iter()
-            .filter(|caller| caller.kind == link::CALLER_KIND)
+            .filter(|caller| caller.profile.is_some_and(|profile| profile.is_link))
             .count();
         if links > 0 && answer.confirmed as usize + links == answer.callers as usize {
             break;

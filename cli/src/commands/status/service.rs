@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
 
 use trimtab_admin::percent::Percent;
-use trimtab_proto::eureka;
 use trimtab_proto::v1::{
     DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail,
 };
@@ -83,7 +82,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         + &failing_instances(status)
         + &not_ready(status)
         + &drained(status, uses_tls)
-        + &third_party_callers(status)
+        + &third_party_callers(status, uses_tls)
 }
 
 fn callers(status: &DescribeResponse) -> String {
@@ -95,16 +94,19 @@ fn callers(status: &DescribeResponse) -> String {
             format_count(callers.into())
         ),
     };
-    let has_eureka = status
+    let silent = status
         .third_party_callers
         .iter()
-        .any(|caller| caller.kind == eureka::CALLER_KIND);
+        .find(|caller| caller.profile.is_some_and(|profile| profile.is_silent));
     let unreported = if status.totals.is_some_and(|totals| totals.is_scraped) {
-        "note: callers report nothing, so the calls are from the instances' metrics\n"
-    } else if has_eureka {
-        "note: Eureka callers report nothing. Their calls and failures are NOT counted here\n"
+        "note: callers report nothing, so the calls are from the instances' metrics\n".to_owned()
+    } else if let Some(caller) = silent {
+        format!(
+            "note: {} callers report nothing. Their calls and failures are NOT counted here\n",
+            caller.kind
+        )
     } else {
-        ""
+        String::new()
     };
     format!(
         "{callers}; observed over {}\n{unreported}",
@@ -298,7 +300,7 @@ fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
 }
 
 /// Lists the callers that do not use this client library. The text is empty if there are none.
-fn third_party_callers(status: &DescribeResponse) -> String {
+fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
     if status.third_party_callers.is_empty() {
         return String::new();
     }
@@ -335,11 +337,7 @@ fn third_party_callers(status: &DescribeResponse) -> String {
         more => format!("and {} more\n", format_count(more as u64)),
     };
     // With TLS a name ends with its identity, which an operator may need to revoke.
-    if !status
-        .third_party_callers
-        .iter()
-        .any(|caller| caller.name.contains(" of "))
-    {
+    if !uses_tls {
         table.fit(1, 10);
     }
     table.render() + &more
@@ -469,6 +467,7 @@ note: latency is unknown, because callers report none: v41
             replica_id: 2,
             revision,
             refusal: refusal.into(),
+            profile: None,
         };
         let status = DescribeResponse {
             third_party_callers: vec![
@@ -479,7 +478,7 @@ note: latency is unknown, because callers report none: v41
             third_party_callers_total: 1_003,
             ..catalog()
         };
-        let plain = anstream::adapter::strip_str(&third_party_callers(&status)).to_string();
+        let plain = anstream::adapter::strip_str(&third_party_callers(&status, false)).to_string();
         assert_eq!(
             plain,
             "\

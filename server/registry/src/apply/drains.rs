@@ -23,13 +23,16 @@ impl Service {
         &mut self,
         id: &InstanceId,
         for_ms: Option<u64>,
+        process: Option<i64>,
         change: &Change,
     ) -> Result<bool, Rejection> {
         let Some(group) = self.instance(id).map(|instance| instance.group().clone()) else {
             return Ok(false);
         };
         let before = self.drains.get(id);
-        if before.is_some_and(|drain| drain.until_ms.is_none()) && for_ms.is_none() {
+        if before.is_some_and(|drain| drain.until_ms.is_none() && drain.process == process)
+            && for_ms.is_none()
+        {
             return Ok(false);
         }
         if before.is_none() && self.drains.len() >= DRAINS_MAX {
@@ -50,6 +53,7 @@ impl Service {
             author: change.author.clone(),
             reason: change.reason.clone(),
             until_ms: for_ms.map(|for_ms| change.at_ms.saturating_add(for_ms)),
+            process,
         };
         self.drains.insert(id.clone(), drain);
         Ok(true)

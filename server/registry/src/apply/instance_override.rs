@@ -49,7 +49,11 @@ impl Registry {
             }));
         }
         expect(service, asked.expected)?;
-        if matches!(asked.adjustment, Adjustment::Drain(_)) && !asked.change.force {
+        if matches!(
+            asked.adjustment,
+            Adjustment::Drain(_) | Adjustment::DrainProcess(_)
+        ) && !asked.change.force
+        {
             let what = format!("instance {id}");
             service.check_ready_without(&what, |instance| instance.id() == id)?;
         }
@@ -70,9 +74,14 @@ impl Service {
         let id = &asked.instance;
         let mut what = id.to_string();
         let (kind, is_changed) = match asked.adjustment {
-            Adjustment::Drain(for_ms) => {
-                (ChangeKind::Drain, self.drain(id, for_ms, &asked.change)?)
-            }
+            Adjustment::Drain(for_ms) => (
+                ChangeKind::Drain,
+                self.drain(id, for_ms, None, &asked.change)?,
+            ),
+            Adjustment::DrainProcess(process) => (
+                ChangeKind::Drain,
+                self.drain(id, None, Some(process), &asked.change)?,
+            ),
             Adjustment::Undrain => (ChangeKind::Undrain, self.drains.remove(id).is_some()),
             Adjustment::Capacity(capacity) => {
                 let own = self

@@ -272,6 +272,8 @@ pub(crate) struct AdjustmentFields {
     /// 0: the capacity that the instance registered.
     #[prost(uint32, optional, tag = 4)]
     capacity: Option<u32>,
+    #[prost(int64, optional, tag = 5)]
+    drain_process: Option<i64>,
 }
 
 impl Message for Adjustment {
@@ -286,6 +288,7 @@ impl Field<AdjustmentFields> for Adjustment {
                 wire.drain = true;
                 wire.drain_for_ms = *for_ms;
             }
+            Self::DrainProcess(process) => wire.drain_process = Some(*process),
             Self::Undrain => wire.undrain = true,
             Self::Capacity(capacity) => wire.capacity = Some(capacity.map_or(0, Capacity::get)),
         }
@@ -298,7 +301,10 @@ impl Field<AdjustmentFields> for Adjustment {
             Some(capacity) => Ok(Self::Capacity(Some(Field::from_wire(capacity)?))),
             None if wire.drain => Ok(Self::Drain(wire.drain_for_ms)),
             None if wire.undrain => Ok(Self::Undrain),
-            None => Err(unknown("Adjustment")),
+            None => wire
+                .drain_process
+                .map(Self::DrainProcess)
+                .ok_or_else(|| unknown("Adjustment")),
         }
     }
 }

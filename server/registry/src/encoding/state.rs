@@ -209,6 +209,7 @@ message!(Drain {
     3 reason: String = [string],
     4 until_ms: Option<u64> = [uint64, optional],
     5 group: String = [string],
+    6 process: Option<i64> = [int64, optional],
 });
 
 message!(AnsweredRequest {

@@ -107,7 +107,9 @@ impl fmt::Display for Asked {
             Self::Teardown(group) => write!(f, "a teardown of {group}"),
             Self::StartRollout(group) => write!(f, "a rollout of {group}"),
             Self::SteerRollout(action) => write!(f, "`rollout {action}`"),
-            Self::Adjust(id, Adjustment::Drain(_)) => write!(f, "a drain of instance {id}"),
+            Self::Adjust(id, Adjustment::Drain(_) | Adjustment::DrainProcess(_)) => {
+                write!(f, "a drain of instance {id}")
+            }
             Self::Adjust(id, Adjustment::Undrain) => write!(f, "an undrain of instance {id}"),
             Self::Adjust(id, Adjustment::Capacity(capacity)) => match capacity.map(Capacity::get) {
                 Some(capacity) => write!(f, "capacity {capacity} for instance {id}"),

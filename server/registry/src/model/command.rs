@@ -420,6 +420,9 @@ pub enum Adjustment {
     /// Drain the instance for this time, in milliseconds. `None`: until an
     /// undrain.
     Drain(Option<u64>),
+    /// Drain the instance for as long as its present process runs. The number identifies that
+    /// process for the adapter, which ends the drain.
+    DrainProcess(i64),
     /// End the drain. The status that the instance reports applies again.
     Undrain,
     /// Set the capacity. `None`: the capacity that the instance registered.

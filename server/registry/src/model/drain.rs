@@ -17,4 +17,6 @@ pub struct Drain {
     /// The end of the drain, in milliseconds since the Unix epoch. `None`: the drain lasts until an
     /// undrain.
     pub until_ms: Option<u64>,
+    /// The process that has asked for its own drain. `None`: an operator has asked for it.
+    pub process: Option<i64>,
 }

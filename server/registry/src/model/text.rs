@@ -133,6 +133,15 @@ impl Default for Identity {
 }
 
 impl Identity {
+    /// The identity of the changes that the registry makes by itself. No certificate can have it,
+    /// because it has no scheme.
+    pub const REGISTRY: &str = "registry";
+
+    /// See [`Identity::REGISTRY`].
+    pub fn registry() -> Self {
+        Self(Self::REGISTRY.into())
+    }
+
     /// The identity itself, and each DNS name if it has several. To revoke one of them is enough.
     pub fn names(&self) -> impl Iterator<Item = Cow<'_, str>> {
         let dns_names = self
@@ -176,7 +185,7 @@ pub struct Author {
 impl std::fmt::Display for Author {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.identity.as_str() {
-            "" => write!(f, "{}", self.actor),
+            "" | Identity::REGISTRY => write!(f, "{}", self.actor),
             identity => f.write_str(identity),
         }
     }

@@ -221,6 +221,7 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
     });
     let adjustment = prop_oneof![
         Just(Adjustment::Drain(None)),
+        Just(Adjustment::DrainProcess(7)),
         Just(Adjustment::Drain(Some(1_000))),
         Just(Adjustment::Undrain),
         Just(Adjustment::Capacity(None)),

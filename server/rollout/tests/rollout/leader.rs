@@ -141,7 +141,7 @@ fn step_begins_when_eureka_callers_follow() {
             .waits_for
             .unwrap()
             .message
-            .contains("Eureka callers")
+            .contains("callers that poll")
     );
     world.controller.await_callers(&world.log.registry, &[]);
     assert!((595..=605).contains(&world.run_to_next_stage()));

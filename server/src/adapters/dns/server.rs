@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpListener;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
+use trimtab_proto::v1::CallerProfile;
 use trimtab_registry::name::ServiceName;
 
 use crate::adapters::dns::cached_responses::{CachedResponses, TTL};
@@ -22,7 +23,9 @@ use crate::adapters::dns::response::{Response, Zone};
 use crate::adapters::dns::srv::Recipient;
 use crate::adapters::dns::{tcp, udp};
 use crate::api::Parts;
-use crate::callers::connected::{ConnectionId, DNS};
+use crate::callers::connected::ConnectionId;
+use crate::callers::counts::Origin;
+use crate::callers::kind::CallerKind;
 use crate::net::admission::limits::DNS_QUERY_BYTES_MAX;
 use crate::net::admission::refusal::Refusals;
 
@@ -126,7 +129,7 @@ impl Handler {
         let connection = *resolvers.connection.get_or_insert_with(|| {
             let id = self.parts.cluster.id;
             let name = format!("answers are kept for {} s", TTL.as_secs());
-            callers.connect(format!("dns-{id}"), name, DNS.to_owned())
+            callers.connect(format!("dns-{id}"), name, caller_kind())
         });
         callers.subscribe(connection, service.clone());
         drop(resolvers);
@@ -279,5 +282,22 @@ impl Handler {
         message.emit(&mut encoder).ok()?;
         encoder.trim();
         Some(bytes)
+    }
+}
+
+/// All resolvers of a replica count as one caller.
+fn caller_kind() -> CallerKind {
+    let profile = CallerProfile {
+        // A resolver uses an answer for its TTL, and the ack follows a moment later.
+        confirms_within_seconds: 2 * TTL.as_secs() as u32,
+        is_silent: true,
+        follows_only_weights: true,
+        ..CallerProfile::default()
+    };
+    CallerKind {
+        name: "DNS".to_owned(),
+        protocol: "dns",
+        profile: Some(profile),
+        origin: Origin::AtOnce,
     }
 }

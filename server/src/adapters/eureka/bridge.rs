@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tower::BoxError;
 use tracing::warn;
+use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
 
 use super::instance_info::{Envelope, InstanceInfo, InstanceStatus};
@@ -35,6 +36,7 @@ use super::mapping;
 use super::settings::{ServicePattern, any_matches};
 use crate::api::Parts;
 use crate::long_work;
+use crate::monitor::alarms::of_replica;
 
 /// The metadata of forwarded registrations. They are not imported.
 const FORWARDED_KEY: &str = "trimtab.forwarded";
@@ -202,14 +204,25 @@ impl Bridge {
                 .map(|error| error.to_string())
                 .or(write_error);
             let error = error.map(|error| format!("{}: {error}", self.upstream.url));
+            let alarm = error.as_deref().map(|error| self.alarm(error));
             let before = std::mem::replace(
-                &mut self.parts.instances.eureka_bridge.lock().error,
-                error.clone(),
+                &mut self.parts.instances.imported.lock().alarm,
+                alarm.clone(),
             );
-            if error.is_some() && error != before {
+            if alarm.is_some() && alarm != before {
                 warn!(error, "the bridge to the old Eureka fails");
             }
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn alarm(&self, error: &str) -> Alarm {
+        let id = self.parts.cluster.id;
+        let message = format!("replica {id} cannot use the old Eureka at {error}");
+        Alarm {
+            advice: "Repair it, or remove --eureka-bridge if all applications have moved"
+                .to_owned(),
+            ..of_replica(id, AlarmKind::EurekaBridgeFails, message)
         }
     }
 
@@ -246,9 +259,9 @@ impl Bridge {
         imported
             .values_mut()
             .for_each(|instances| instances.sort_by(|a, b| a.id().cmp(b.id())));
-        self.parts.instances.eureka_bridge.lock().imported = imported
+        self.parts.instances.imported.lock().warnings = imported
             .iter()
-            .map(|(service, instances)| (service.clone(), instances.len()))
+            .map(|(service, instances)| (service.clone(), unmoved(service, instances.len())))
             .collect();
         self.imported.store(Some(Arc::new(imported)));
         self.up.store(Arc::new(up));
@@ -357,4 +370,11 @@ impl Upstream {
             }
         }
     }
+}
+
+fn unmoved(service: &ServiceName, count: usize) -> String {
+    format!(
+        "{service} still has instances in the old Eureka ({count}). They get calls as part of the \
+         group with most weight"
+    )
 }

@@ -18,7 +18,10 @@ use tonic::Status;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Revision;
 
+use super::acks::Acks;
 use super::bridge::{Bridge, Imported};
+use super::callers::Audience;
+use super::callers::fetch::{CallerId, Fetch, Scope, Version};
 use super::first_minute::{FirstMinute, MINUTE};
 use super::format::Format;
 use super::list::{self, List};
@@ -26,8 +29,6 @@ use super::mapping::is_of_eureka;
 use super::settings::{EurekaSettings, any_matches};
 use crate::api::Parts;
 use crate::auth::client_connection::ClientConnection;
-use crate::callers::eureka::Audience;
-use crate::callers::eureka::fetch::{CallerId, Fetch, Scope, Version};
 use crate::long_work;
 use crate::net::admission::http_error::HttpError;
 
@@ -61,6 +62,7 @@ pub(super) enum Wanted {
 #[derive(Debug)]
 pub(super) struct Feed {
     parts: Parts,
+    acks: Arc<Acks>,
     audience: Audience,
     settings: EurekaSettings,
     bridge: Option<Arc<Bridge>>,
@@ -89,6 +91,7 @@ struct Cookie {
 impl Feed {
     pub(super) fn new(
         parts: Parts,
+        acks: Arc<Acks>,
         audience: Audience,
         settings: EurekaSettings,
         bridge: Option<Arc<Bridge>>,
@@ -102,6 +105,7 @@ impl Feed {
         });
         Feed {
             parts,
+            acks,
             audience,
             settings,
             bridge,
@@ -131,6 +135,7 @@ impl Feed {
         let uses_cookie = format == Format::Json && scope != Scope::OneService;
         let returned = Cookie::of(headers).filter(|_| uses_cookie);
         let mut fetch = Fetch {
+            host: client.address.ip().to_canonical(),
             scope,
             has_cookie: returned.is_some(),
             has_cache: !request.uri.path().starts_with("/eureka/uncached/"),
@@ -161,7 +166,7 @@ impl Feed {
             number: cookie.caller,
             name,
         };
-        self.parts.callers.connected.record_fetch(
+        self.acks.record_fetch(
             self.parts.cluster.started.elapsed(),
             self.audience,
             id,
@@ -198,8 +203,7 @@ impl Feed {
         if fetch.returned.is_some() {
             return Ok(());
         }
-        let has_this_list =
-            !fetch.has_cookie && parts.callers.connected.has_served(self.audience, name);
+        let has_this_list = !fetch.has_cookie && self.acks.has_served(self.audience, name);
         if fetch.has_list() && !has_this_list {
             self.first_minute.note_earlier_client();
         }
@@ -265,10 +269,9 @@ impl Feed {
             state.encoded.clear();
         }
         if state.list.services().ne(&listed) {
-            self.parts
-                .callers
-                .connected
-                .set_listed(self.audience, state.list.services().cloned().collect());
+            let services = state.list.services().cloned().collect();
+            self.acks
+                .set_listed(&self.parts.callers.connected, self.audience, services);
         }
     }
 

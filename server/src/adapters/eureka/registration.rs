@@ -7,6 +7,7 @@ use tracing::warn;
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, KnownRoute, Register, RegisterBatch, SetStatus,
 };
+use trimtab_registry::drain::Drain;
 use trimtab_registry::instance::{self, DeclaredStatus, Instance, LeaseKey};
 use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::revision::Revision;
@@ -24,7 +25,7 @@ use crate::errors::from_invalid;
 use crate::instances::writer::{InstanceWriter, RegistersAgain};
 use crate::wall_clock;
 
-/// Tells the drains of this API from those of operators.
+/// The reason in the history. No decision depends on it.
 const DRAIN_REASON: &str = "its status was set by Eureka's API";
 
 /// Of two guessed routes, the one with the earlier time wins. This is added to the time of a client
@@ -169,10 +170,7 @@ impl Target<'_> {
         let lease = self.for_change().await?.lease_key(&self.service);
         self.writer().deregister(lease, None).await?;
         self.forward(Forward::Change);
-        if self
-            .drain_reason()
-            .is_some_and(|reason| reason.starts_with(DRAIN_REASON))
-        {
+        if self.drain().is_some_and(|drain| drain.process.is_some()) {
             self.adjust(Adjustment::Undrain, DRAIN_REASON).await?;
         }
         Ok(())
@@ -181,10 +179,13 @@ impl Target<'_> {
     /// Drains the instance, or ends that drain. An operator's drain stays.
     pub(super) async fn set_drained(&self, is_drained: bool) -> Result<(), Status> {
         let instance = self.for_change().await?;
-        let reason = drain_reason(&mapping::to_info(&self.service, &instance));
-        match (self.drain_reason(), is_drained) {
-            (None, true) => self.adjust(Adjustment::Drain(None), &reason).await?,
-            (Some(reason), false) if reason.starts_with(DRAIN_REASON) => {
+        let process = mapping::to_info(&self.service, &instance).last_updated_timestamp;
+        match (self.drain(), is_drained) {
+            (None, true) => {
+                self.adjust(Adjustment::DrainProcess(process), DRAIN_REASON)
+                    .await?
+            }
+            (Some(drain), false) if drain.process.is_some() => {
                 self.adjust(Adjustment::Undrain, DRAIN_REASON).await?
             }
             (Some(_), false) => {
@@ -279,10 +280,9 @@ impl Target<'_> {
     /// instances drained. A client without timestamps registers only at its start or after a lost
     /// lease, so each of its registrations counts as a new process.
     async fn end_earlier_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
-        let is_new =
-            |reason: &str| info.last_updated_timestamp == 0 || reason != drain_reason(info);
-        match self.drain_reason() {
-            Some(reason) if reason.starts_with(DRAIN_REASON) && is_new(reason.as_str()) => {
+        let process = info.last_updated_timestamp;
+        match self.drain().and_then(|drain| drain.process) {
+            Some(drained) if process == 0 || process != drained => {
                 self.adjust(Adjustment::Undrain, "a new process has registered")
                     .await
             }
@@ -290,13 +290,13 @@ impl Target<'_> {
         }
     }
 
-    fn drain_reason(&self) -> Option<String> {
+    fn drain(&self) -> Option<Drain> {
         let registry = self.parts().cluster.raft.registry();
         let (_, drain) = registry
             .service(&self.service)?
             .drains()
             .find(|(id, _)| **id == self.id)?;
-        Some(drain.reason.to_string())
+        Some(drain.clone())
     }
 
     async fn adjust(&self, adjustment: Adjustment, reason: &str) -> Result<(), Status> {
@@ -395,8 +395,4 @@ fn came_as_plain_text(instance: &Instance) -> bool {
     instance.registered_by().as_str().is_empty()
         && instance.origin().is_none()
         && is_of_eureka(instance)
-}
-
-fn drain_reason(info: &InstanceInfo) -> String {
-    format!("{DRAIN_REASON} (process {})", info.last_updated_timestamp)
 }

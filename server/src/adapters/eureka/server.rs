@@ -22,7 +22,9 @@ use tokio::time::sleep;
 use tonic::Status;
 use tracing::info;
 
+use super::acks::Acks;
 use super::bridge::{Bridge, Upstream};
+use super::callers::Audience;
 use super::fetch::{Feed, Wanted, document};
 use super::format::Format;
 use super::instance_info::{InstanceInfo, InstanceStatus};
@@ -32,7 +34,6 @@ use super::settings::EurekaSettings;
 use crate::api::Parts;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
-use crate::callers::eureka::Audience;
 use crate::errors::from_invalid;
 use crate::net::admission::http_error::HttpError;
 use crate::net::bind;
@@ -95,9 +96,11 @@ impl EurekaServer {
             .upstream
             .map(|upstream| Bridge::new(parts.clone(), upstream, settings.import.clone()))
             .unzip();
+        let acks = Acks::register(&parts.callers.connected);
         let feed = |audience| {
             Feed::new(
                 parts.clone(),
+                Arc::clone(&acks),
                 audience,
                 settings.clone(),
                 bridge.clone(),
@@ -118,7 +121,8 @@ impl EurekaServer {
             },
         };
         let background = async {
-            let tasks = async { tokio::join!(update_acks(&parts), OptionFuture::from(bridging)) };
+            let tasks =
+                async { tokio::join!(update_acks(&parts, &acks), OptionFuture::from(bridging)) };
             parts.cluster.stop.run_until_cancelled(tasks).await;
             sleep(STOP_WITHIN).await;
         };
@@ -129,10 +133,11 @@ impl EurekaServer {
     }
 }
 
-async fn update_acks(parts: &Parts) {
+async fn update_acks(parts: &Parts, acks: &Acks) {
     loop {
         sleep(TICK).await;
-        parts.callers.connected.expire_polling(
+        acks.expire(
+            &parts.callers.connected,
             parts.cluster.started.elapsed(),
             parts.cluster.raft.registry().applied().index,
         );

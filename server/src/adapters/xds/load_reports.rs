@@ -134,7 +134,7 @@ impl Reporter {
         Ok(Reporter {
             reader: LoadReader::of(&client),
             source: connection.source_of_calls(&client.part_of),
-            connection: shared.callers.connect_reporter(id, name, client.kind),
+            connection: shared.callers.connect_reporter(id, name),
         })
     }
 }

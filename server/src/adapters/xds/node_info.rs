@@ -1,19 +1,20 @@
 //! Identifies an xDS client by the `node` of its first request (pure).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use prost_types::Value;
 use prost_types::value::Kind;
-use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::xds::discovery::v3::Node;
 use trimtab_proto::xds::discovery::v3::node::UserAgentVersionType;
 use trimtab_registry::printable::{chosen_name, shortened};
 
 use crate::adapters::xds::edge_config::{EdgeConfig, text};
 use crate::adapters::xds::error::XdsError;
+use crate::adapters::xds::program::Program;
 use crate::adapters::xds::upstream_tls::CertificateSource;
-use crate::callers::connected::DNS;
-use crate::callers::program::Program;
+use crate::callers::counts::Origin;
+use crate::callers::kind::CallerKind;
 
 /// Maximum length of the name and version of a program.
 const KIND_LENGTH_MAX: usize = 64;
@@ -61,8 +62,7 @@ impl ClientInfo {
             |character: &char| character.is_ascii_alphanumeric() || " ._-".contains(*character);
         let kind: String = kind.chars().filter(is_kept).take(KIND_LENGTH_MAX).collect();
         let mut kind = kind.trim().to_owned();
-        // These values mark Trimtab's own clients, DNS and Eureka.
-        if kind.is_empty() || kind == DNS || kind == CALLER_KIND {
+        if kind.is_empty() {
             kind = "xDS client".to_owned();
         }
         let said = node
@@ -85,6 +85,16 @@ impl ClientInfo {
             edge: EdgeConfig::of(&fields)?,
             certificates: fields.get("certificates").map(certificates).transpose()?,
         })
+    }
+
+    /// Describes this client, which has this `name` in the registry, and runs on `host`.
+    pub fn caller_kind(&self, name: &str, host: IpAddr) -> CallerKind {
+        CallerKind {
+            name: self.kind.clone(),
+            protocol: "xds",
+            profile: Some(self.program.profile()),
+            origin: Origin::WithBackoff(format!("{name} ({}) at {host}", self.kind).into()),
+        }
     }
 
     pub fn is_envoy(&self) -> bool {
@@ -164,13 +174,17 @@ mod tests {
     }
 
     #[test]
-    fn reserved_program_names_are_replaced() {
-        for name in ["", " ", DNS, "DNS\n"] {
+    fn name_of_a_program_cannot_make_it_another_kind_of_caller() {
+        for name in ["", " ", "DNS", "Eureka", "link"] {
             let node = Node {
                 user_agent_name: name.to_owned(),
                 ..Node::default()
             };
-            assert_eq!(ClientInfo::of(node).expect("valid").kind, "xDS client");
+            let client = ClientInfo::of(node).expect("valid");
+
+            let kind = client.caller_kind("web", [127, 0, 0, 1].into());
+            assert_ne!(kind.name, "");
+            assert_eq!(kind.profile, Some(Program::default().profile()));
         }
     }
 

@@ -206,12 +206,13 @@ impl Session {
         if let (None, Some(client)) = (self.connection, self.stream.client()) {
             // Several processes can have the same node id.
             let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
-            let kind = client.kind.clone();
-            (self.client).add_use(|| format!("xDS client {} ({kind})", client.name));
+            self.client
+                .add_use(|| format!("xDS client {} ({})", client.name, client.kind));
             let name = self.client.own_id(&client.name);
             let host = self.client.address.ip().to_canonical();
             let callers = &self.shared.callers;
-            let connection = callers.connect_xds(id, name, kind, host);
+            let kind = client.caller_kind(&name, host);
+            let connection = callers.connect(id, name, kind);
             callers.set_details(
                 connection,
                 &client.zone,

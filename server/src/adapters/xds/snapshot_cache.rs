@@ -12,9 +12,9 @@ use trimtab_registry::view::ServiceView;
 
 use crate::adapters::xds::host_resolver::{HostResolver, Resolution};
 use crate::adapters::xds::node_info::ClientInfo;
+use crate::adapters::xds::program::Feature;
 use crate::adapters::xds::slow_start::SlowStart;
 use crate::adapters::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
-use crate::callers::program::Feature;
 use crate::callers::views::encoded_view::Published;
 
 /// Stands for all zones in which a service has no instance. It is not a valid zone.

@@ -68,7 +68,7 @@ pub(super) fn unary_response(frame: Bytes) -> Response<Body> {
 }
 
 /// A response with this body, which ends with [`trailers`].
-pub(in crate::api) fn response<B>(body: B) -> Response<Body>
+pub(crate) fn response<B>(body: B) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
 {
@@ -79,7 +79,7 @@ where
 }
 
 /// The status of a call.
-pub(in crate::api) fn trailers(ended: Result<(), Status>) -> HeaderMap {
+pub(crate) fn trailers(ended: Result<(), Status>) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
     match ended {
         Ok(()) => {

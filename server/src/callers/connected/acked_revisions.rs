@@ -1,37 +1,32 @@
 //! The acknowledged revisions of each service, kept up to date with each ack.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_registry::name::ServiceName;
 
-use crate::callers::connected::{ConnectionId, DNS};
+use crate::callers::connected::ConnectionId;
 
 /// The callers of one service.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CallerCount {
     pub callers: usize,
     pub confirmed: usize,
-    /// The xDS and Eureka callers that reject updates.
+    /// The callers that reject updates.
     pub rejecting: usize,
-    /// The lowest revision that a caller behind has confirmed, apart from DNS and Eureka.
-    pub lowest_behind: Option<u64>,
-    /// The same for DNS, whose answers are cached.
-    pub lowest_behind_by_dns: Option<u64>,
-    /// The same for Eureka, whose callers poll.
-    pub lowest_behind_by_eureka: Option<u64>,
+    /// The lowest revision that a caller behind has confirmed, by the seconds within which such
+    /// callers confirm a change.
+    pub lowest_behind: BTreeMap<u32, u64>,
 }
 
 impl CallerCount {
-    /// Records a caller of this kind that is behind. One that has confirmed nothing is only new.
-    pub(crate) fn add_behind(&mut self, kind: &str, confirmed: u64) {
-        let lowest = match kind {
-            DNS => &mut self.lowest_behind_by_dns,
-            CALLER_KIND => &mut self.lowest_behind_by_eureka,
-            _ => &mut self.lowest_behind,
-        };
-        if confirmed > 0 && lowest.is_none_or(|lowest| confirmed < lowest) {
-            *lowest = Some(confirmed);
+    /// Records a caller that is behind. One that has confirmed nothing is only new.
+    pub(crate) fn add_behind(&mut self, confirms_within_seconds: u32, confirmed: u64) {
+        if confirmed > 0 {
+            let lowest = self
+                .lowest_behind
+                .entry(confirms_within_seconds)
+                .or_insert(confirmed);
+            *lowest = confirmed.min(*lowest);
         }
     }
 }

@@ -7,6 +7,7 @@ use trimtab_proto::internal::v1::CallsInFlight;
 use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::callers::connected::{Caller, ConnectedCallers, ConnectionId, NAMED_MAX};
+use crate::callers::kind::CallerKind;
 use crate::sparse_map;
 
 /// The calls in flight of one caller, by group. Groups without calls in flight are left out.
@@ -19,12 +20,12 @@ pub const LONG_CALLS_ID: &str = "long calls";
 const LONG_CALLS_TTL: Duration = Duration::from_secs(3);
 
 impl ConnectedCallers {
-    /// An xDS client opened a stream of load reports. It does not count as a caller: its other
+    /// A caller opened a stream of load reports. It does not count as a caller: its other
     /// stream does.
-    pub fn connect_reporter(&self, caller_id: String, name: String, kind: String) -> ConnectionId {
+    pub fn connect_reporter(&self, caller_id: String, name: String) -> ConnectionId {
         let mut table = self.lock();
         let connection = table.next_connection();
-        let reporter = Caller::new(caller_id, 0, name, kind);
+        let reporter = Caller::new(caller_id, 0, name, CallerKind::client());
         table.reporters.insert(connection, reporter);
         connection
     }
@@ -140,11 +141,10 @@ mod tests {
                 .collect()
         };
         let text = |text: &str| text.to_owned();
-        let client = callers.connect(text("w1"), text("web"), String::new());
+        let client = callers.connect(text("w1"), text("web"), CallerKind::client());
         let group = (catalog.clone(), v1.clone());
         callers.set_in_flight(client, vec![(group.clone(), 3)]);
-        let third_party =
-            callers.connect_reporter(text("edge#1"), text("edge"), text("envoy 1.40"));
+        let third_party = callers.connect_reporter(text("edge#1"), text("edge"));
         let by_group = CallsByGroup::from([(group, 2)]);
         callers.replace_in_flight(third_party, by_group);
         assert_eq!(callers.count(), 1, "the reports are no watch of their own");
@@ -164,7 +164,7 @@ mod tests {
         let callers = ConnectedCallers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let group = |name| (catalog.clone(), GroupName::parse(name).expect("valid"));
-        let client = callers.connect("w1".to_owned(), "web".to_owned(), String::new());
+        let client = callers.connect("w1".to_owned(), "web".to_owned(), CallerKind::client());
         callers.set_in_flight(client, vec![(group("v1"), 3), (group("v2"), 2)]);
         callers.set_in_flight(client, vec![(group("v1"), 0)]);
         let in_flight = callers.in_flight(Duration::ZERO, &catalog).into_iter();
@@ -180,7 +180,7 @@ mod tests {
         let catalog = ServiceName::parse("catalog").expect("valid");
         let group = (catalog.clone(), GroupName::parse("v1").expect("valid"));
         for number in 0..3 * NAMED_MAX {
-            let client = callers.connect(format!("w{number}"), String::new(), String::new());
+            let client = callers.connect(format!("w{number}"), String::new(), CallerKind::client());
             callers.set_in_flight(client, vec![(group.clone(), 1)]);
         }
         let in_flight = callers.in_flight(Duration::ZERO, &catalog);

@@ -1,102 +1,112 @@
-//! Adds the callers of the Eureka lists to those with a stream.
+//! Adds the callers that poll to those with a stream. Their adapter infers their acks.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::fmt::Debug;
+use std::net::IpAddr;
+use std::sync::Arc;
 
-use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::ServiceName;
 
-use super::{ConnectedCallers, NAMED_MAX, Table, process_key};
-use crate::callers::counts::Origin;
-use crate::callers::eureka::Audience;
-use crate::callers::eureka::fetch::{Ack, CallerId, Fetch};
+use super::acked_revisions::CallerCount;
+use super::{ConnectedCallers, NAMED_MAX, process_key};
+use crate::callers::kind::CallerKind;
 
-/// Why a caller with [`Ack::ignores_hashes`] keeps its first list.
-const IGNORES_HASHES: &str = "it asks only for deltas, which need cookies. Let it fetch full \
-    lists: in eureka-js-client, set shouldUseDelta to false";
+/// The callers of one adapter that have no stream.
+pub trait PollingCallers: Debug + Send + Sync {
+    fn kind(&self) -> &CallerKind;
 
-impl ConnectedCallers {
-    pub fn record_fetch(&self, now: Duration, audience: Audience, id: CallerId, fetch: Fetch) {
-        self.lock().eureka[audience as usize].record(now, id, fetch);
-    }
+    /// The number of its callers, of all services.
+    fn count(&self) -> usize;
 
-    /// Whether this replica has recently sent a list to a client of this name without a cookie.
-    pub fn has_served(&self, audience: Audience, name: &str) -> bool {
-        self.lock().eureka[audience as usize].has_served(name)
-    }
-
-    /// Sets the services of a Eureka list.
-    pub fn set_listed(&self, audience: Audience, services: BTreeSet<ServiceName>) {
-        let mut table = self.lock();
-        let before = std::mem::replace(&mut table.eureka[audience as usize].services, services);
-        table.count_polling(before);
-    }
-
-    /// Lets time pass for the callers of the Eureka lists. `revision` is the newest one.
-    pub fn expire_polling(&self, now: Duration, revision: u64) {
-        let mut table = self.lock();
-        table.eureka[Audience::PlainText as usize].limit_delay(now, revision);
-        table
-            .eureka
-            .iter_mut()
-            .for_each(|callers| callers.expire(now));
-        let listed = table
-            .eureka
-            .iter()
-            .flat_map(|callers| callers.services.iter().cloned())
-            .collect();
-        table.count_polling(listed);
-    }
+    /// Calls `visit` for each caller of a service. That must not use [`ConnectedCallers`].
+    fn for_each(&self, service: &ServiceName, visit: &mut dyn FnMut(PolledAck<'_>));
 }
 
-impl Table {
-    pub(super) fn polling(&self, service: &ServiceName) -> impl Iterator<Item = Ack<'_>> {
-        self.eureka
-            .iter()
-            .flat_map(move |callers| callers.of(service))
+/// What an adapter has concluded from the requests of one caller.
+#[derive(Debug)]
+pub struct PolledAck<'a> {
+    /// Tells callers with the same name apart.
+    pub number: u64,
+    pub name: &'a str,
+    pub host: Option<IpAddr>,
+    /// The caller uses no route that is older than this revision.
+    pub revision: u64,
+    /// Why it takes no updates. `None` if it does.
+    pub refusal: Option<&'static str>,
+}
+
+impl ConnectedCallers {
+    /// Adds the callers of an adapter, for as long as this replica runs.
+    pub fn add_polling(&self, callers: Arc<dyn PollingCallers>) {
+        self.polling.write().push(callers);
     }
 
-    pub(super) fn polling_acks(&self, service: &ServiceName) -> impl Iterator<Item = CallerAck> {
-        let mut callers = Vec::from_iter(self.polling(service));
-        callers.sort_unstable_by_key(|caller| (!caller.ignores_hashes, caller.revision));
-        callers.into_iter().enumerate().map(move |(index, caller)| {
-            let caller_id = format!("{:016x} of {}", caller.number, caller.name);
-            let ack = CallerAck {
-                kind: CALLER_KIND.to_owned(),
-                service: service.to_string(),
-                revision: caller.revision,
-                refusal: String::from_iter(caller.ignores_hashes.then_some(IGNORES_HASHES)),
-                ..CallerAck::default()
-            };
-            if index < NAMED_MAX {
-                CallerAck {
-                    caller_id,
-                    name: caller.name.to_owned(),
-                    ..ack
-                }
-            } else {
-                CallerAck {
-                    secret: process_key(&caller_id, 0),
-                    ..ack
-                }
-            }
-        })
-    }
-
-    /// Updates the numbers for which commands wait if this replica is lost.
-    fn count_polling(&mut self, services: BTreeSet<ServiceName>) {
-        let origin = Origin::Eureka;
-        for service in services {
-            let lists = self
-                .eureka
-                .iter()
-                .filter(|callers| callers.services.contains(&service));
-            let count = lists.map(|callers| callers.count() as u32).sum();
-            if self.counts.get(&service, &origin) != count {
-                self.counts.update(&service, &origin, |_| count);
-                self.counts_version += 1;
-            }
+    /// Sets the number of callers that poll a service, for which commands wait if this replica is
+    /// lost.
+    pub fn set_polling_count(&self, service: &ServiceName, kind: &CallerKind, count: u32) {
+        let mut table = self.lock();
+        if table.counts.get(service, &kind.origin) != count {
+            table.counts.update(service, &kind.origin, |_| count);
+            table.counts_version += 1;
         }
+    }
+
+    /// The most seconds within which a caller that polls confirms a change. `None` if no adapter
+    /// has such callers.
+    pub fn polls_confirm_within_seconds(&self) -> Option<u32> {
+        let adapters = self.polling.read();
+        let profiles = adapters.iter().filter_map(|callers| callers.kind().profile);
+        profiles
+            .map(|profile| profile.confirms_within_seconds)
+            .max()
+    }
+
+    pub(super) fn count_polling(
+        &self,
+        service: &ServiceName,
+        revision: u64,
+        count: &mut CallerCount,
+    ) {
+        for callers in self.polling.read().iter() {
+            let profile = callers.kind().profile.unwrap_or_default();
+            callers.for_each(service, &mut |caller| {
+                count.callers += 1;
+                count.rejecting += usize::from(caller.refusal.is_some());
+                if caller.revision >= revision {
+                    count.confirmed += 1;
+                } else {
+                    count.add_behind(profile.confirms_within_seconds, caller.revision);
+                }
+            });
+        }
+    }
+
+    pub(super) fn polling_acks(&self, service: &ServiceName) -> Vec<CallerAck> {
+        let mut acks = Vec::new();
+        for callers in self.polling.read().iter() {
+            let kind = callers.kind();
+            callers.for_each(service, &mut |caller| {
+                acks.push(CallerAck {
+                    caller_id: format!("{:016x} of {}", caller.number, caller.name),
+                    name: caller.name.to_owned(),
+                    host: caller.host.map(|host| host.to_string()).unwrap_or_default(),
+                    kind: kind.name.clone(),
+                    profile: kind.profile,
+                    service: service.to_string(),
+                    revision: caller.revision,
+                    refusal: caller.refusal.unwrap_or_default().to_owned(),
+                    ..CallerAck::default()
+                });
+            });
+        }
+
+        acks.sort_unstable_by_key(|ack| (ack.refusal.is_empty(), ack.revision));
+        for unnamed in acks.iter_mut().skip(NAMED_MAX) {
+            unnamed.secret = process_key(&unnamed.caller_id, 0);
+            unnamed.caller_id.clear();
+            unnamed.name.clear();
+            unnamed.host.clear();
+        }
+        acks
     }
 }

@@ -14,11 +14,11 @@ fn at(seconds: u64) -> Duration {
 fn caller_stats_once_after_reconnects_and_its_revision_never_decreases() {
     let callers = ConnectedCallers::default();
     let catalog = service("catalog");
-    let old = callers.connect("w1".to_owned(), "web".to_owned(), String::new());
+    let old = callers.connect("w1".to_owned(), "web".to_owned(), CallerKind::client());
     callers.subscribe(old, catalog.clone());
     callers.confirm(old, &catalog, 7);
     callers.confirm(old, &catalog, 5);
-    let new = callers.connect("w1".to_owned(), "web".to_owned(), String::new());
+    let new = callers.connect("w1".to_owned(), "web".to_owned(), CallerKind::client());
     callers.subscribe(new, catalog.clone());
 
     let seen = callers.confirmations(at(0), &catalog);
@@ -41,7 +41,7 @@ fn caller_with_broken_stream_counts_for_three_seconds() {
             .collect::<Vec<_>>()
     };
     for (id, confirmed) in [("w1", 7), ("w2", 8)] {
-        let connection = callers.connect(id.to_owned(), "web".to_owned(), String::new());
+        let connection = callers.connect(id.to_owned(), "web".to_owned(), CallerKind::client());
         callers.subscribe(connection, catalog.clone());
         callers.confirm(connection, &catalog, confirmed);
         match id {
@@ -62,7 +62,7 @@ fn caller_with_broken_stream_counts_for_three_seconds() {
 fn caller_that_leaves_a_replica_without_a_leader_counts_for_8_seconds() {
     let (callers, at) = (ConnectedCallers::default(), Duration::from_secs);
     let catalog = ServiceName::parse("catalog").unwrap();
-    let connection = callers.connect("w".to_owned(), "web".to_owned(), String::new());
+    let connection = callers.connect("w".to_owned(), "web".to_owned(), CallerKind::client());
     callers.subscribe(connection, catalog.clone());
     callers.expect_search(at(10));
     callers.broke(at(10), connection, None);
@@ -74,7 +74,11 @@ fn caller_that_leaves_a_replica_without_a_leader_counts_for_8_seconds() {
 fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
     let callers = ConnectedCallers::default();
     let catalog = service("catalog");
-    let kind = "gRPC Go 1.80".to_owned();
+    let kind = CallerKind {
+        name: "gRPC Go 1.80".to_owned(),
+        protocol: "xds",
+        ..CallerKind::client()
+    };
     let connection = callers.connect("w1".to_owned(), "web".to_owned(), kind);
     let known = || callers.confirmations(at(0), &catalog).pop();
     callers.refuse(connection, &catalog, "not followed".to_owned());
@@ -91,7 +95,7 @@ fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
     let caller_stats = callers.caller_stats();
     assert_eq!(
         (
-            caller_stats.xds,
+            caller_stats.by_protocol["xds"],
             caller_stats.refusing,
             caller_stats.refusals
         ),
@@ -127,7 +131,7 @@ fn callers_that_are_furthest_behind_are_named() {
 #[test]
 fn ack_without_subscription_is_ignored() {
     let callers = ConnectedCallers::default();
-    let connection = callers.connect("w1".to_owned(), "web".to_owned(), String::new());
+    let connection = callers.connect("w1".to_owned(), "web".to_owned(), CallerKind::client());
     callers.confirm(connection, &service("cart"), 7);
     assert!(callers.confirmations(at(0), &service("cart")).is_empty());
 }

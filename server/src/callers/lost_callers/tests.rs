@@ -17,10 +17,10 @@ fn at(seconds: u64) -> Duration {
 
 fn counts(clients: u32, xds: u32) -> CallerCounts {
     let mut counts = CallerCounts::default();
-    counts.update(&catalog(), &Origin::Crate, |_| clients);
+    counts.update(&catalog(), &Origin::AtOnce, |_| clients);
     counts.update(
         &catalog(),
-        &Origin::Xds("shop (gRPC Go 1.80)".into()),
+        &Origin::WithBackoff("shop (gRPC Go 1.80)".into()),
         |_| xds,
     );
     counts
@@ -186,9 +186,13 @@ fn refused_callers_count_once_however_often_they_retry() {
 }
 
 #[test]
-fn teardown_waits_for_lost_eureka_callers_only_as_long_as_they_need() {
+fn teardown_waits_for_lost_callers_that_poll_only_as_long_as_they_need() {
     let mut expected = CallerCounts::default();
-    expected.update(&catalog(), &Origin::Eureka, |_| 1);
+    let origin = Origin::AtNextPoll {
+        kind: "poller".into(),
+        within_seconds: 70,
+    };
+    expected.update(&catalog(), &origin, |_| 1);
     let waits_after = |seconds| {
         let loss = Loss {
             cause: Cause::Stopped,

@@ -2,24 +2,20 @@
 
 use std::time::Duration;
 
-use trimtab_proto::eureka;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::quoted;
 
 use super::{alarm, command, since};
-use crate::callers::connected::DNS;
 use crate::callers::connected::acked_revisions::CallerCount;
+use crate::callers::kind;
 use crate::monitor::callers_behind::{Behind, behind_for};
 
 const NAMED_MAX: usize = 5;
 
-/// Time after which a caller is late.
+/// Time after which a caller is late, unless it polls or caches.
 const ALARM_AFTER: Duration = Duration::from_secs(2);
-
-/// Time after which a DNS client is late. DNS clients may use an answer for 5 seconds.
-const DNS_ALARM_AFTER: Duration = Duration::from_secs(10);
 
 /// The callers of a service. Only `count` decides about alarms, so all screens have the same.
 #[derive(Debug, Default)]
@@ -38,14 +34,12 @@ pub(super) fn late(
     changes: &[(u64, Duration)],
     now_ms: u64,
 ) -> Option<Alarm> {
-    let count = callers.count;
-    let late_for =
-        |lowest: Option<u64>, after| behind_for(lowest?, changes).filter(|age| *age >= after);
-    let of_dns = late_for(count.lowest_behind_by_dns, DNS_ALARM_AFTER);
-    let of_eureka = late_for(count.lowest_behind_by_eureka, eureka::CONFIRMS_WITHIN);
-    let longest = late_for(count.lowest_behind, ALARM_AFTER)
-        .max(of_dns)
-        .max(of_eureka)?;
+    let count = &callers.count;
+    let late_for = count.lowest_behind.iter().filter_map(|(seconds, lowest)| {
+        behind_for(*lowest, changes).filter(|age| is_late(*age, *seconds))
+    });
+    let longest = late_for.max()?;
+
     let raised = if callers.behind.is_empty() {
         let behind = count.callers.saturating_sub(count.confirmed);
         let message = format!("{behind} of {} callers use an older route", count.callers);
@@ -63,14 +57,17 @@ pub(super) fn late(
     })
 }
 
+fn is_late(behind_for: Duration, confirms_within_seconds: u32) -> bool {
+    behind_for >= ALARM_AFTER.max(Duration::from_secs(confirms_within_seconds.into()))
+}
+
 fn names_of_late(behind: &[Behind<'_>]) -> String {
     let mut late = behind.iter().filter_map(|(caller, behind_for)| {
-        let after = match caller.kind.as_str() {
-            DNS => DNS_ALARM_AFTER,
-            eureka::CALLER_KIND => eureka::CONFIRMS_WITHIN,
-            _ => ALARM_AFTER,
-        };
-        Some((&caller.name, behind_for.filter(|age| *age >= after)?))
+        let seconds = kind::profile(caller).confirms_within_seconds;
+        Some((
+            &caller.name,
+            behind_for.filter(|age| is_late(*age, seconds))?,
+        ))
     });
     let named = late.by_ref().take(NAMED_MAX);
     let named = named.map(|(name, age)| format!("{} for {} s", quoted(name), age.as_secs()));
@@ -119,13 +116,13 @@ mod tests {
     use super::*;
 
     /// The alarm about a caller that has missed a change of this age, in seconds.
-    fn alarm_after(age: u64, kind: &str, behind: &[Behind<'_>]) -> Option<Alarm> {
+    fn alarm_after(age: u64, confirms_within: u32, behind: &[Behind<'_>]) -> Option<Alarm> {
         let mut callers = CallerFacts {
             behind,
             ..CallerFacts::default()
         };
         (callers.count.callers, callers.count.confirmed) = (3, 2);
-        callers.count.add_behind(kind, 5);
+        callers.count.add_behind(confirms_within, 5);
         let changes = [(8, 0), (7, age), (5, 600)].map(|(at, age)| (at, Duration::from_secs(age)));
         late(
             &ServiceName::parse("catalog").unwrap(),
@@ -136,10 +133,10 @@ mod tests {
     }
 
     #[test]
-    fn callers_are_late_after_2_seconds_and_dns_after_10() {
-        for (kind, age) in [("", 2), (DNS, 10)] {
-            assert_eq!(alarm_after(age - 1, kind, &[]), None);
-            let raised = alarm_after(age, kind, &[]).expect("an alarm");
+    fn callers_are_late_after_2_seconds_or_after_the_time_of_their_profile() {
+        for (confirms_within, age) in [(0, 2), (10, 10)] {
+            assert_eq!(alarm_after(age - 1, confirms_within, &[]), None);
+            let raised = alarm_after(age, confirms_within, &[]).expect("an alarm");
             assert_eq!(raised.message, "1 of 3 callers use an older route");
         }
     }
@@ -153,7 +150,7 @@ mod tests {
         let (stuck, busy, new) = (caller("web-3"), caller("web-1"), caller("new"));
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         let behind = [(&stuck, seconds(240)), (&busy, seconds(1)), (&new, None)];
-        let raised = alarm_after(240, "", &behind).expect("an alarm");
+        let raised = alarm_after(240, 0, &behind).expect("an alarm");
         assert_eq!(
             raised.message,
             "callers that use an older route: \"web-3\" for 240 s"

@@ -24,7 +24,7 @@ pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     let alarms = alarms
         .chain(overloaded(monitor))
         .chain(disk_slow(monitor))
-        .chain(bridge_fails(monitor))
+        .chain(monitor.instances.imported.lock().alarm.clone())
         .chain(webhook_fails(monitor))
         .chain(tasks_fail(monitor));
     alarms.chain(certificates::of_own_files(monitor)).collect()
@@ -91,18 +91,6 @@ fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
     Some(Alarm {
         advice: "Look at the volume with its data directory".to_owned(),
         ..of_replica(id, AlarmKind::ReplicaDisk, message)
-    })
-}
-
-fn bridge_fails(monitor: &Monitor) -> Option<Alarm> {
-    let (id, error) = (
-        monitor.cluster.id,
-        monitor.instances.eureka_bridge.lock().error.clone()?,
-    );
-    let message = format!("replica {id} cannot use the old Eureka at {error}");
-    Some(Alarm {
-        advice: "Repair it, or remove --eureka-bridge if all applications have moved".to_owned(),
-        ..of_replica(id, AlarmKind::EurekaBridgeFails, message)
     })
 }
 

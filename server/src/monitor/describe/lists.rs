@@ -58,7 +58,8 @@ pub(in crate::monitor) fn add(
         .collect();
 }
 
-/// Callers that use xDS or DNS: first those that rejected a response, then the furthest behind.
+/// Callers without the client crate: first those that rejected a response, then the furthest
+/// behind.
 pub(super) fn third_party_callers<'a>(
     service: &ServiceName,
     cluster: &'a ClusterAcks,
@@ -85,6 +86,7 @@ fn third_party_caller(caller: &CallerAck, part_of: String) -> ThirdPartyCaller {
         replica_id: caller.replica,
         revision: caller.revision,
         refusal: caller.refusal.clone(),
+        profile: caller.profile,
     }
 }
 

@@ -6,7 +6,7 @@ use crate::model::rejection::{Rejection, RolloutRefusal, percent};
 use crate::model::revision::Position;
 use crate::model::rollout::{Cause, Finding, Move, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
-use crate::model::text::{Actor, Author, REASON_BYTES_MAX, Reason};
+use crate::model::text::{Actor, Author, Identity, REASON_BYTES_MAX, Reason};
 
 impl Registry {
     pub(crate) fn move_rollout(
@@ -139,7 +139,7 @@ impl Rollout {
         Change {
             author: Author {
                 actor: Actor::parse(&format!("rollout {}", self.id)).unwrap_or_default(),
-                ..Author::default()
+                identity: Identity::registry(),
             },
             reason: Reason::parse(&reason[..end]).unwrap_or_default(),
             at_ms,

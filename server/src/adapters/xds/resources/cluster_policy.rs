@@ -17,7 +17,7 @@ use trimtab_proto::xds::v1::{
 };
 use trimtab_registry::policy::{Balancing, OutlierPolicy, RoutePolicy};
 
-use crate::callers::program::{EJECTED_PERCENT_MAX, Feature, Program};
+use crate::adapters::xds::program::{EJECTED_PERCENT_MAX, Feature, Program};
 
 /// How often clients end ejections. gRPC clients also count the failures of this time.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -12,8 +12,8 @@ use trimtab_proto::xds::v1::{
 
 use super::{ClusterPolicy, Resource, http_options, same_stream};
 use crate::adapters::xds::names::{self, Type};
+use crate::adapters::xds::program::Program;
 use crate::adapters::xds::upstream_tls::{self, CertificateSource};
-use crate::callers::program::Program;
 
 const PROTOCOL_OPTIONS: &str =
     "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions";

@@ -156,12 +156,13 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     let help = "xDS callers that rejected the last response and use an older one";
     registry.register("refusing_callers", help, gauge(caller_stats.refusing));
     let callers = Family::<Label, Gauge>::default();
-    for (protocol, count) in [
-        ("trimtab", caller_stats.clients),
-        ("xds", caller_stats.xds),
-        ("dns", caller_stats.dns),
-        ("eureka", caller_stats.eureka),
-    ] {
+    // A protocol without callers has the value 0, so that queries always find its series.
+    for protocol in ["trimtab", "xds", "dns", "eureka"] {
+        let count = caller_stats
+            .by_protocol
+            .get(protocol)
+            .copied()
+            .unwrap_or_default();
         let gauge = callers.get_or_create(&[("protocol", protocol)]);
         gauge.set(signed(count));
     }

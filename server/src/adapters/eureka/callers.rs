@@ -5,7 +5,7 @@
 //! cache of the balancer has expired. `cookieless` has the callers that return no cookie.
 
 mod cookieless;
-pub mod fetch;
+pub(super) mod fetch;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -36,7 +36,7 @@ const PENDING_MAX: usize = 64;
 
 /// The clients that share a list.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Audience {
+pub(super) enum Audience {
     /// They may read all services.
     Trusted,
     /// Those of `--eureka-plain-text`.
@@ -44,7 +44,7 @@ pub enum Audience {
 }
 
 #[derive(Debug, Default)]
-pub struct EurekaCallers {
+pub(super) struct EurekaCallers {
     pub(super) services: BTreeSet<ServiceName>,
     callers: HashMap<CallerId, Caller>,
     cookieless: Cookieless,
@@ -123,6 +123,7 @@ impl EurekaCallers {
         let with_cookie = self.callers.iter().map(|(id, caller)| Ack {
             number: id.number,
             name: &id.name,
+            host: Some(caller.last.host),
             revision: caller.confirmed,
             ignores_hashes: false,
         });
@@ -196,6 +197,7 @@ mod tests {
 
         fn fetch(&mut self, second: u64, is_delta: bool, returned: Option<u64>, sent: u64) {
             let fetch = Fetch {
+                host: [127, 0, 0, 1].into(),
                 scope: if is_delta { Scope::Delta } else { Scope::All },
                 has_cookie: returned.is_some(),
                 is_refused: false,
@@ -271,6 +273,7 @@ mod tests {
     fn refused_client_is_a_caller_only_if_it_has_an_earlier_list() {
         let mut client = Client::start(true);
         let refused = Fetch {
+            host: [127, 0, 0, 1].into(),
             scope: Scope::All,
             has_cookie: false,
             has_cache: true,

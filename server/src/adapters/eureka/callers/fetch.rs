@@ -1,7 +1,9 @@
 //! What a replica knows about the requests for a Eureka list.
 
+use std::net::IpAddr;
+
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub struct CallerId {
+pub(crate) struct CallerId {
     /// From the cookie of the request, or else from the one that the response offers.
     pub number: u64,
     /// The identity, the host and the program of the client. So another client cannot use the
@@ -11,7 +13,8 @@ pub struct CallerId {
 
 /// One request for the list, and its response.
 #[derive(Clone, Copy, Debug)]
-pub struct Fetch {
+pub(crate) struct Fetch {
+    pub host: IpAddr,
     pub scope: Scope,
     pub has_cookie: bool,
     pub has_cache: bool,
@@ -25,14 +28,14 @@ pub struct Fetch {
 
 /// What a client asks for.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Scope {
+pub(crate) enum Scope {
     All,
     Delta,
     OneService,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Version {
+pub(crate) struct Version {
     /// Rises when an entry of the list changes.
     pub sequence: u64,
     /// The list has all changes up to this revision.
@@ -41,9 +44,10 @@ pub struct Version {
 
 /// What a replica has concluded from the requests of one caller.
 #[derive(Debug)]
-pub struct Ack<'a> {
+pub(crate) struct Ack<'a> {
     pub number: u64,
     pub name: &'a str,
+    pub host: Option<IpAddr>,
     /// The caller uses no list that is older than this revision.
     pub revision: u64,
     /// Whether it asks only for deltas, although they have a wrong hash.
@@ -52,12 +56,12 @@ pub struct Ack<'a> {
 
 impl Fetch {
     /// Whether the request shows that the client has a list already.
-    pub fn has_list(&self) -> bool {
+    pub(crate) fn has_list(&self) -> bool {
         self.scope == Scope::Delta || self.has_cookie
     }
 
     /// Whether the client may still have no list after this request.
-    pub fn may_leave_no_list(&self) -> bool {
+    pub(crate) fn may_leave_no_list(&self) -> bool {
         self.is_refused && !self.has_list()
     }
 

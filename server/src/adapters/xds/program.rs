@@ -1,12 +1,10 @@
-//! What a caller can do, by the name and version of its program (pure).
+//! What an xDS client can do, by the name and version of its program (pure).
 //!
 //! An xDS client rejects a cluster with a balancer that it does not know. So a program has a
 //! feature only from a version that is known to have it. The versions of gRPC are those of its
 //! table of xDS features and of its release notes.
 
-use trimtab_proto::eureka::CALLER_KIND;
-
-use crate::callers::connected::DNS;
+use trimtab_proto::v1::CallerProfile;
 
 /// The largest part of a group that an xDS client ejects, in percent. With more, a client could
 /// eject all of a small group.
@@ -23,10 +21,6 @@ pub struct Program {
 /// The programs that share an implementation.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Family {
-    /// The client crate.
-    Crate,
-    Dns,
-    Eureka,
     Envoy,
     /// gRPC for C++, Python, Ruby and PHP. The core has versions of its own: 29 is in gRPC 1.51.
     GrpcCore,
@@ -52,9 +46,6 @@ impl Program {
     /// Reads the kind of a caller, such as `envoy 1.40.0`.
     pub fn of(kind: &str) -> Program {
         let (family, version) = match kind {
-            "" => (Family::Crate, None),
-            DNS => (Family::Dns, None),
-            CALLER_KIND => (Family::Eureka, None),
             _ if kind.starts_with("envoy") => (Family::Envoy, kind.strip_prefix("envoy ")),
             _ if kind.starts_with("gRPC C-core") => {
                 (Family::GrpcCore, kind.rsplit("C-core ").next())
@@ -85,7 +76,19 @@ impl Program {
         matches!(self.family, Family::GrpcGo | Family::GrpcJava) && self.version < (1, 86)
     }
 
-    /// Whether this is an xDS client with the feature.
+    /// What the core must know about such a caller.
+    pub fn profile(self) -> CallerProfile {
+        let can_eject = self.has(Feature::OutlierDetection);
+        CallerProfile {
+            lacks_least_loaded: !self.has(Feature::LeastRequest),
+            lacks_hashing: !self.has(Feature::RingHash),
+            lacks_subsets: true,
+            lacks_ejection: !can_eject,
+            ejected_percent_max: if can_eject { EJECTED_PERCENT_MAX } else { 0 },
+            ..CallerProfile::default()
+        }
+    }
+
     pub fn has(self, feature: Feature) -> bool {
         let since = match (self.family, feature) {
             (Family::Envoy, _) => (0, 0),

@@ -115,6 +115,7 @@ impl Cookieless {
         self.hosts.iter().map(|(name, host)| Ack {
             number: host.number,
             name,
+            host: host.requests.back().map(|request| request.fetch.host),
             revision: host.confirmed,
             ignores_hashes: host.ignores_hashes,
         })
