@@ -1,19 +1,12 @@
 //! Fisher's exact test (1935): whether one of two rates is too high for chance.
 
-use crate::rate::Rate;
-
 /// Bounds the time for huge counts. It is many standard deviations for any real count.
 const TERMS_MAX: usize = 100_000;
 
-/// The one-sided probability that `higher` has at least so many of the faults of both, if their
-/// true rates are equal. It is 1 unless `higher` is the higher rate.
-pub fn chance(higher: Rate, lower: Rate) -> f64 {
-    if higher.part() <= lower.part() {
-        return 1.0;
-    }
-    let [[a, b], [c, d]] = [higher, lower].map(|rate| {
-        [rate.faults, rate.calls.saturating_sub(rate.faults)].map(|count| count as f64)
-    });
+/// The one-sided probability that the first row has at least so many of the faults of both, if
+/// their true rates are equal. Each row has the calls with a fault, and those without one.
+pub(crate) fn chance(table: [[u64; 2]; 2]) -> f64 {
+    let [[a, b], [c, d]] = table.map(|row| row.map(|count| count as f64));
     let as_bad = 1.0 + tail([a, d], [b, c]);
     as_bad / (as_bad + tail([b, c], [a, d]))
 }
@@ -39,8 +32,7 @@ mod tests {
     #[test]
     fn critical_values_are_those_of_the_hypergeometric_distribution() {
         let is_worse = |rates: [(u64, u64); 2]| {
-            let [higher, lower] = rates.map(|(faults, calls)| Rate { calls, faults });
-            chance(higher, lower) < 0.001
+            chance(rates.map(|(faults, calls)| [faults, calls - faults])) < 0.001
         };
         // 1/924 and 1/1716; about 2^-9 and 2^-10.
         assert!(!is_worse([(6, 6), (0, 6)]) && is_worse([(7, 7), (0, 6)]));

@@ -7,7 +7,7 @@
 pub mod causes;
 pub mod dependencies;
 pub mod findings;
-pub mod fisher_test;
+mod fisher_test;
 pub mod history;
 pub mod last_minutes;
 pub mod load;

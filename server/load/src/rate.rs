@@ -107,6 +107,16 @@ impl Fault {
 // === impl Rate ===
 
 impl Rate {
+    /// The probability that this rate is so far above `lower` by chance, by Fisher's exact test. It
+    /// is 1 unless this is the higher rate.
+    pub fn chance_above(self, lower: Rate) -> f64 {
+        if self.part() <= lower.part() {
+            return 1.0;
+        }
+        let row = |rate: Rate| [rate.faults, rate.calls.saturating_sub(rate.faults)];
+        fisher_test::chance([row(self), row(lower)])
+    }
+
     /// The requests that ended in a group, and the failed ones. A retried request counts once.
     pub fn of_requests(load: &Load) -> Rate {
         let failed = load.errors.saturating_add(load.fallback_errors);
@@ -141,7 +151,7 @@ impl Rate {
     /// Whether this rate is beyond the threshold that follows from `other`, and chance does not
     /// explain that it is higher.
     pub fn is_worse(self, other: Rate, threshold: Threshold) -> bool {
-        self.part() > threshold.above(other.part()) && fisher_test::chance(self, other) < CHANCE
+        self.part() > threshold.above(other.part()) && self.chance_above(other) < CHANCE
     }
 
     /// Whether this rate is high enough for an alarm, by the rule of this module.

@@ -26,6 +26,7 @@ pub(crate) mod other_replicas;
 mod pods;
 mod recovered_split;
 pub(crate) mod replica;
+mod rollback_advice;
 pub(crate) mod rollout;
 pub(crate) mod route;
 pub(crate) mod service;

@@ -5,7 +5,6 @@ use trimtab_registry::name::GroupName;
 
 use super::calls::{Calls, Requests, client_faults};
 use super::{Finding, Subject};
-use crate::fisher_test;
 use crate::load::Load;
 use crate::outliers::Diagnosis;
 use crate::rate::{CHANCE, FAILED_MIN, Fault, Rate, may_be_chance, much_faster, slow_estimate};
@@ -156,7 +155,7 @@ impl Calls<'_> {
         let has_collapsed = now.faults >= FAILED_MIN
             && successful < usually_successful / 2.0
             && (load.successes() as f64) < usual_successes / 2.0
-            && fisher_test::chance(now, usual) < CHANCE;
+            && now.chance_above(usual) < CHANCE;
         has_collapsed.then(|| {
             let message = format!(
                 "{group} has no success in {} of its {} calls, {} before the switch {}",

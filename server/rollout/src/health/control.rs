@@ -1,6 +1,5 @@
 //! Finds out whether the control is the worse release. The rollout must then not give it calls.
 
-use trimtab_load::fisher_test;
 use trimtab_load::rate::CHANCE;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
@@ -99,7 +98,7 @@ impl Health {
         let usual = self.state.baseline.client_faults();
 
         let is_worse = since.mean()? - usual > STEP_BACK_FAULTS.above(before.mean()? - usual)
-            && fisher_test::chance(since.to_rate(), before.to_rate()) < CHANCE_OF_UNDO;
+            && since.to_rate().chance_above(before.to_rate()) < CHANCE_OF_UNDO;
         is_worse.then(|| {
             format!(
                 "{} has had no success in {} of its calls since {} got more of them, and in {} before",
@@ -163,9 +162,8 @@ impl Health {
         // One bad machine of the control must not protect a bad canary.
         let [unsuccessful, failed] = [&all, &failed]
             .map(|sides| Sides::new(sides.canary.all, sides.control.without_worst()));
-        let chance = |sides: Sides<Tally>| {
-            fisher_test::chance(sides.control.to_rate(), sides.canary.to_rate())
-        };
+        let chance =
+            |sides: Sides<Tally>| sides.control.to_rate().chance_above(sides.canary.to_rate());
 
         let usual = self.state.baseline.client_faults();
         Compared {

@@ -2,7 +2,6 @@
 //! step.
 
 use prost::Message;
-use trimtab_load::fisher_test;
 use trimtab_load::rate::clearly_exceeds;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit};
@@ -116,7 +115,7 @@ impl Totals {
         let (rest, control) = (self.canary.without_worst(), self.control);
         self.threshold()
             .is_some_and(|highest| rest.mean() > Some(highest))
-            && fisher_test::chance(rest.to_rate(), control.to_rate()) < CHANCE
+            && rest.to_rate().chance_above(control.to_rate()) < CHANCE
     }
 
     pub(super) fn metric(&self, name: &str) -> Metric {

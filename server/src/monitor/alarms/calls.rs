@@ -19,7 +19,7 @@ use super::{alarm, group_ref};
 /// Smaller deviations of a share raise no alarm.
 const SHARE_TOLERANCE: f64 = 0.01;
 
-/// The alarm for a finding. `rollout::correct_advice` removes the advice to roll back where the
+/// The alarm for a finding. `rollback_advice` removes the advice to roll back where the
 /// registry knows better.
 pub(crate) fn of_finding(service: &ServiceName, finding: Finding) -> Alarm {
     let group = finding.subject.group().or(finding.suspect.as_ref());

@@ -7,7 +7,8 @@ use trimtab_registry::view::ServiceView;
 
 use super::callers::{self, CallerFacts};
 use super::{
-    address_conflicts, calls, instances, mass_expiry, recovered_split, rollout, route, sources,
+    address_conflicts, calls, instances, mass_expiry, recovered_split, rollback_advice, rollout,
+    route, sources,
 };
 use crate::monitor::service_details::ServiceDetails;
 
@@ -62,7 +63,7 @@ pub(in crate::monitor) fn alarms(
     );
     alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
     for alarm in &mut alarms {
-        rollout::correct_advice(alarm, stored);
+        rollback_advice::correct(alarm, stored);
     }
     if let Some(of_rollout) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));

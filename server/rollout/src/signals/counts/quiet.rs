@@ -1,7 +1,6 @@
 //! The bake of a quiet service. A proof of few failures would take hours there. So the bake passes
 //! on the evidence that it can get, and the verdict says how little that is.
 
-use trimtab_load::fisher_test;
 use trimtab_load::rate::Fault;
 
 use crate::assessment::{Assessment, Classification, Context};
@@ -42,8 +41,7 @@ pub(super) fn reason_to_wait(
         .unwrap_or(0.0)
         .max(control.mean().unwrap_or(0.0) + MARGIN);
     let has_hint = rate > highest
-        && (canary.calls < CALLS_MIN
-            || fisher_test::chance(canary.to_rate(), control.to_rate()) < CHANCE);
+        && (canary.calls < CALLS_MIN || canary.to_rate().chance_above(control.to_rate()) < CHANCE);
     if has_hint || fault == Fault::Failure && rate >= 0.5 {
         let message = format!(
             "{name} {} {:.0} of {:.0} calls, and {} {:.0} of {:.0}. More calls must show whether that is chance",

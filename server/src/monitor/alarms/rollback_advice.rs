@@ -1,0 +1,68 @@
+//! Removes the advice to roll back where the registry knows better (pure).
+
+use trimtab_proto::v1::alarm::Action;
+use trimtab_proto::v1::{Alarm, AlarmKind, CanaryAnalysis, GroupRef, SignalAnswer};
+
+use super::command;
+use crate::monitor::stored_state::StoredState;
+
+/// Corrects the advice to roll back a failing group, if that group is not a new release, or if its
+/// rollout was told to accept the change.
+pub(super) fn correct(alarm: &mut Alarm, stored: &StoredState) {
+    let Some(Action::Rollback(GroupRef { service, group })) = alarm.action.clone() else {
+        return;
+    };
+    let mut targets = stored.rollout.iter().flat_map(|rollout| &rollout.targets);
+    let as_control = targets.find(|target| target.controls.contains(&group));
+    (alarm.advice, alarm.action) = match as_control {
+        Some(target) if stored.rollout_alarms.is_some() => {
+            let canary = &target.canary;
+            let role = format!("{group} is the control in the rollout of {canary}");
+            if target.analysis.as_ref().is_some_and(is_only_control_worse) {
+                let line = format!("trimtab rollout promote {service} {canary} --all");
+                (
+                    format!("{role}. To give {canary} all calls now"),
+                    command(line),
+                )
+            } else {
+                let line = format!("trimtab rollout status {service}");
+                (format!("{role}. To compare the two"), command(line))
+            }
+        }
+        None if may_be_intended(alarm.kind(), &group, stored) => (
+            format!(
+                "The rollout of {group} has --ignore or --threshold for this. To see its verdict"
+            ),
+            command(format!("trimtab rollout status {service}")),
+        ),
+        None if stored.revocable.iter().any(|name| name.as_str() == group) => return,
+        _ => Default::default(),
+    };
+}
+
+/// Whether the group is the canary of a live rollout whose plan changes a signal of this alarm.
+fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
+    let signals: &[&str] = match kind {
+        AlarmKind::ReleaseFails => &["failures", "successes"],
+        AlarmKind::ReleaseSlow => &["latency"],
+        _ => &[],
+    };
+    let live = stored
+        .rollout
+        .iter()
+        .filter(|_| stored.rollout_alarms.is_some());
+    let own = live.filter(|rollout| rollout.targets.iter().any(|target| target.canary == group));
+    let plans = own.flat_map(|rollout| &rollout.plan);
+    let mut entries = plans.flat_map(|plan| plan.ignore.iter().chain(&plan.thresholds));
+    entries.any(|entry| signals.iter().any(|signal| entry.starts_with(signal)))
+}
+
+fn is_only_control_worse(verdict: &CanaryAnalysis) -> bool {
+    // The signal `service` is about both releases together.
+    let mut of_canary = verdict
+        .signals
+        .iter()
+        .filter(|signal| signal.name != "service");
+    !verdict.control_problem.is_empty()
+        && of_canary.all(|signal| signal.answer() != SignalAnswer::Worse)
+}
