@@ -26,4 +26,4 @@ mod subset;
 pub(crate) mod test_support;
 mod unreachable;
 mod weighted_round_robin;
-mod zone_split;
+pub mod zone_split;

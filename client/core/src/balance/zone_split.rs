@@ -14,9 +14,9 @@ use std::sync::Arc;
 ///
 /// The arithmetic is that of Envoy's zone aware routing.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ZoneSplit {
+pub struct ZoneSplit {
     /// The share of calls that stays in the caller's zone, from 0 to 1.
-    pub(crate) local: f64,
+    pub local: f64,
     /// The weight of each unit of capacity, for the other zones with spare capacity.
     spillover: BTreeMap<Arc<str>, f64>,
 }
@@ -24,7 +24,7 @@ pub(crate) struct ZoneSplit {
 impl ZoneSplit {
     /// `capacities` has each zone in which the group is registered, with the capacity of the
     /// endpoints that take calls.
-    pub(crate) fn new(own: &str, capacities: &BTreeMap<Arc<str>, u64>) -> Self {
+    pub fn new(own: &str, capacities: &BTreeMap<Arc<str>, u64>) -> Self {
         let total: u64 = capacities.values().sum();
         let capacity = capacities.get(own).copied().unwrap_or(0);
         let zones = capacities.len() + usize::from(!capacities.contains_key(own));
@@ -35,15 +35,21 @@ impl ZoneSplit {
             let spare = part(*capacity) - fair;
             (spare > f64::EPSILON).then(|| (Arc::clone(zone), spare / *capacity as f64))
         });
-        Self {
-            local: (part(capacity) / fair).min(1.0),
-            spillover: spillover.collect(),
-        }
+        let spillover: BTreeMap<_, _> = spillover.collect();
+
+        // Rounding must not send a few calls away from a zone that has exactly its part.
+        let has_its_part = capacity > 0 && spillover.is_empty();
+        let local = if has_its_part {
+            1.0
+        } else {
+            (part(capacity) / fair).min(1.0)
+        };
+        Self { local, spillover }
     }
 
     /// The weight of an endpoint in another zone, for the calls that leave the caller's zone. If no
     /// zone has spare capacity, the weights are the capacities.
-    pub(crate) fn spillover_weight(&self, zone: &str, capacity: u32) -> f64 {
+    pub fn spillover_weight(&self, zone: &str, capacity: u32) -> f64 {
         let per_unit = if self.spillover.is_empty() {
             1.0
         } else {

@@ -1,12 +1,13 @@
 //! Weights that keep a client's calls in its zone, as far as the zone has capacity (pure).
 //!
-//! The rule is that of the client crate (`balance/zone_split.rs` there). Each zone is assumed to
-//! have the same number of callers. A zone with less than its equal part of the capacity keeps the
-//! calls that it has capacity for. The rest goes to the zones with more, by their excess.
+//! The rule is that of the client crate, [`ZoneSplit`].
 //!
 //! Envoy's own zone aware routing needs a cluster of its peers, and gRPC clients have none.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use trimtab_client_core::balance::zone_split::ZoneSplit;
 
 use super::resources::Member;
 
@@ -18,29 +19,31 @@ pub(super) fn tiers<'a>(
     own: &str,
     zones: &BTreeSet<&str>,
 ) -> Vec<Vec<Member<'a>>> {
-    let mut capacities: BTreeMap<&str, f64> = BTreeMap::new();
+    let mut capacities: BTreeMap<Arc<str>, u64> =
+        zones.iter().map(|zone| (Arc::from(*zone), 0)).collect();
     for member in &members {
-        *capacities.entry(member.zone).or_default() += f64::from(member.weight);
+        *capacities.entry(member.zone.into()).or_default() += u64::from(member.weight);
     }
-    let count = zones.len() + usize::from(!zones.contains(own));
-    let equal_part = capacities.values().sum::<f64>() / count as f64;
-    let excess = |capacity: f64| (capacity - equal_part).max(0.0);
-    let all_excess: f64 = capacities.values().copied().map(excess).sum();
-    let local = (capacities.get(own)).map_or(0.0, |capacity| (capacity / equal_part).min(1.0));
+    let split = ZoneSplit::new(own, &capacities);
+
+    let away = members.iter().filter(|member| member.zone != own);
+    let spillover: f64 = away
+        .map(|member| split.spillover_weight(member.zone, member.weight))
+        .sum();
+
     // The share of the calls for each unit of a zone's capacity.
     let factor = |zone: &str| {
-        let capacity = capacities.get(zone).copied().unwrap_or(1.0);
-        let share = if zone == own {
-            local
+        if zone == own {
+            split.local / capacities.get(own).copied().unwrap_or(1) as f64
         } else {
-            (1.0 - local) * excess(capacity) / all_excess.max(f64::MIN_POSITIVE)
-        };
-        share / capacity
+            (1.0 - split.local) * split.spillover_weight(zone, 1) / spillover.max(f64::MIN_POSITIVE)
+        }
     };
-    let largest = capacities
-        .keys()
-        .map(|zone| factor(zone))
+    let largest = members
+        .iter()
+        .map(|member| factor(member.zone))
         .fold(0.0, f64::max);
+
     let (mut used, others): (Vec<_>, Vec<_>) =
         (members.into_iter()).partition(|member| factor(member.zone) > 0.0);
     for member in &mut used {
