@@ -4,16 +4,14 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
-use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 use trimtab_admin::AdminClient;
-use trimtab_client::registry::{MESSAGE_BYTES_MAX, ReplicaChannel, Replicas, Retry};
-use trimtab_proto::v1::sources_client::SourcesClient;
-use trimtab_proto::v1::sync_request::Request;
+use trimtab_admin::sync_stream::SyncStream;
+use trimtab_client::registry::{ReplicaChannel, Replicas, Retry};
+use trimtab_proto::v1::SyncOpen;
 use trimtab_proto::v1::sync_response::Response;
-use trimtab_proto::v1::{SyncOpen, SyncRequest, SyncResponse};
 use trimtab_tls::Credentials;
 use trimtab_tls::credentials::GRACE_MAX;
 
@@ -50,8 +48,7 @@ pub(crate) struct Registry {
 struct Stream {
     session: Session,
     /// The session bounds the number of requests.
-    requests: mpsc::UnboundedSender<SyncRequest>,
-    responses: Streaming<SyncResponse>,
+    sync: SyncStream,
     first: Option<Response>,
 }
 
@@ -156,7 +153,7 @@ impl Registry {
             {
                 let sets = sets.borrow_and_update();
                 for request in stream.session.requests(&sets, &self.known, now) {
-                    send(&stream.requests, request);
+                    stream.sync.send(request);
                 }
                 writes.keep_services_of(&sets);
             }
@@ -167,9 +164,8 @@ impl Registry {
                 () = sleep_until((heard + SILENCE_MAX).into()) => {
                     return format!("no response for {SILENCE_MAX:?}");
                 }
-                message = stream.responses.message() => match message {
-                    Ok(Some(message)) => response = message.response,
-                    Ok(None) => return "the replica closed it".to_owned(),
+                message = stream.sync.next() => match message {
+                    Ok(next) => response = next,
                     Err(status) => return format!("{:?}: {}", status.code(), status.message()),
                 },
                 Ok(()) = sets.changed() => {}
@@ -186,23 +182,16 @@ impl Stream {
         open: SyncOpen,
         sets: watch::Receiver<Sets>,
     ) -> Result<tonic::Response<Self>, Status> {
-        let (requests, queue) = mpsc::unbounded_channel();
-        send(&requests, Request::Open(open));
         let mut session = Session::default();
         // A new session is not active, so this is only a heartbeat.
-        for request in session.requests(&sets.borrow(), &Known::default(), Instant::now()) {
-            send(&requests, request);
-        }
-        let mut client = SourcesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let responses = client.sync(UnboundedReceiverStream::new(queue)).await?;
-        let mut responses = responses.into_inner();
-        let first = responses.message().await?;
-        let first = first.ok_or_else(|| Status::unavailable("the replica closed the stream"))?;
+        let requests = session.requests(&sets.borrow(), &Known::default(), Instant::now());
+
+        let mut sync = SyncStream::open(channel, open, requests).await?;
+        let first = sync.next().await?;
         Ok(tonic::Response::new(Self {
             session,
-            requests,
-            responses,
-            first: first.response,
+            sync,
+            first,
         }))
     }
 }
@@ -268,12 +257,6 @@ fn set(wanted: &watch::Sender<Wanted>, service: &str, writes: impl Iterator<Item
         wanted.insert(service.to_owned(), writes);
         true
     });
-}
-
-fn send(requests: &mpsc::UnboundedSender<SyncRequest>, request: Request) {
-    let request = Some(request);
-    // If the stream has ended, its responses say why.
-    let _ended = requests.send(SyncRequest { request });
 }
 
 /// In a Pod, this is the name of the Pod.

@@ -38,6 +38,7 @@ pub mod change;
 pub mod percent;
 pub mod rollout;
 pub mod snapshot;
+pub mod sync_stream;
 pub mod watch;
 
 pub use admin_client::AdminClient;

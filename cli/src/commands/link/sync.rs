@@ -4,20 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 use tracing::{info, warn};
+use trimtab_admin::sync_stream::SyncStream;
 use trimtab_client::Error;
-use trimtab_client::registry::{MESSAGE_BYTES_MAX, ReplicaChannel, Replicas, Retry};
+use trimtab_client::registry::{ReplicaChannel, Replicas, Retry};
 use trimtab_proto::link::NAMESPACE;
-use trimtab_proto::v1::sources_client::SourcesClient;
 use trimtab_proto::v1::sync_request::Request;
 use trimtab_proto::v1::sync_response::Response;
-use trimtab_proto::v1::{
-    ServiceInstances, SourceServices, SyncHeartbeat, SyncOpen, SyncRequest, SyncResponse,
-};
+use trimtab_proto::v1::{ServiceInstances, SourceServices, SyncHeartbeat, SyncOpen};
 
 use super::{Link, Set, Wanted};
 use crate::actor;
@@ -37,8 +33,7 @@ const PROBLEM_CHARS_MAX: usize = 128;
 
 /// Has one request in flight at a time.
 struct Stream {
-    requests: mpsc::UnboundedSender<SyncRequest>,
-    responses: Streaming<SyncResponse>,
+    sync: SyncStream,
 }
 
 /// Returns only if the registry refuses the certificate of a link that has never connected.
@@ -80,23 +75,13 @@ pub(super) async fn keep_writing(
 impl Stream {
     /// Waits for the first response, because only that shows that the replica is the leader.
     async fn open(channel: ReplicaChannel, link: &Link) -> Result<tonic::Response<Stream>, Status> {
-        let (requests, queue) = mpsc::unbounded_channel();
         let open = SyncOpen {
             source: link.name.clone(),
             process: actor::host().unwrap_or_else(|| "unnamed".to_owned()),
         };
-        let _ = requests.send(SyncRequest {
-            request: Some(Request::Open(open)),
-        });
-        let mut client = SourcesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let responses = client
-            .sync(UnboundedReceiverStream::new(queue))
-            .await?
-            .into_inner();
-        let mut stream = Stream {
-            requests,
-            responses,
-        };
+        let sync = SyncStream::open(channel, open, Vec::new()).await?;
+        let mut stream = Stream { sync };
+
         let first = heartbeat(&link.wanted.borrow());
         stream.ask(Request::Heartbeat(first)).await?;
         Ok(tonic::Response::new(stream))
@@ -170,22 +155,14 @@ impl Stream {
     }
 
     async fn ask(&mut self, request: Request) -> Result<Response, Status> {
-        // If the stream has ended, its responses say why.
-        let _ = self.requests.send(SyncRequest {
-            request: Some(request),
-        });
+        self.sync.send(request);
+
         let answer = async {
             loop {
-                match self
-                    .responses
-                    .message()
-                    .await?
-                    .and_then(|message| message.response)
-                {
+                match self.sync.next().await? {
                     // A link restores no routes.
-                    Some(Response::Known(_)) => {}
+                    Some(Response::Known(_)) | None => {}
                     Some(response) => return Ok(response),
-                    None => return Err(Status::unavailable("the replica closed the stream")),
                 }
             }
         };
