@@ -103,4 +103,4 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: cp Cargo.lock fuzz/ && cargo check --manifest-path fuzz/Cargo.toml
+      - run: cp Cargo.lock tests/fuzz/libfuzzer/ && cargo check --manifest-path tests/fuzz/libfuzzer/Cargo.toml

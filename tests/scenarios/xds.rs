@@ -1,5 +1,5 @@
 //! xDS over real sockets. The tests send the messages of the clients themselves.
-//! `cli/tests/interop` has real clients.
+//! `tests/system/interop` has real clients.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -153,7 +153,7 @@ fn versions_are_named_once() {
     let mut manifests = Vec::new();
     files(&root(), "Cargo.toml", &mut manifests);
     for path in manifests {
-        let workspaces = [root().join("Cargo.toml"), root().join("fuzz/Cargo.toml")];
+        let workspaces = [root().join("Cargo.toml"), root().join("tests/fuzz/libfuzzer/Cargo.toml")];
         if workspaces.contains(&path) {
             continue;
         }
@@ -171,7 +171,7 @@ fn versions_are_named_once() {
         let versioned = (if stands_in { "" } else { package })
             .lines()
             .chain(dependencies.lines())
-            .find(|line| line.contains("version = \"") || line.contains("path = \"../"));
+            .find(|line| line.contains("version = \"") || line.contains("{ path = \"../"));
         assert_eq!(versioned, None, "in {}", path.display());
     }
 }

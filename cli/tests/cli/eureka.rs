@@ -1,4 +1,4 @@
-//! Eureka's API by single requests. `cli/tests/acceptance/spring` tests it with real applications.
+//! Eureka's API by single requests. `tests/system/acceptance/spring` tests it with real applications.
 
 mod client;
 mod other_clients;

@@ -173,7 +173,7 @@ fn every_port_refuses_clients_without_a_valid_certificate() {
     for (port, address) in [&[("main", &*registry.address(1))][..], &others].concat() {
         let old = openssl(address, &["-tls1_2"]);
         assert!(old.contains("alert protocol version"), "{port}: {old}");
-        // Probes have no certificate. cli/tests/web checks that they can do nothing else.
+        // Probes have no certificate. tests/system/web checks that they can do nothing else.
         if port != "http" {
             let anonymous = openssl(address, &["-tls1_3"]);
             let is_refused = anonymous.contains("SSL alert number 116");

@@ -1,6 +1,6 @@
 //! What the fuzzer runs: each parser of untrusted bytes, with valid inputs to start from.
 //!
-//! `fuzz/` has the programs for `cargo fuzz`, and its README says how to run them. The targets are
+//! `libfuzzer/` has the programs for `cargo fuzz`, and README.md says how to run them. The targets are
 //! in this workspace so that every build compiles them, and a test runs them without a fuzzer.
 
 #![allow(
@@ -29,7 +29,7 @@ use std::path::Path;
 /// A parser and the checks of its result.
 #[derive(Debug)]
 pub struct Target {
-    /// The name of its program in `fuzz/`.
+    /// The name of its program in `libfuzzer/`.
     pub name: &'static str,
     /// Returns `None` if the parser refuses the input. Panics if it finds a bug.
     pub run: fn(&[u8]) -> Option<()>,
@@ -40,7 +40,7 @@ pub struct Target {
 impl Target {
     /// Writes the seeds to the directory in which `cargo fuzz` keeps the inputs of this target.
     pub fn write_seeds(&self) {
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus");
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer/corpus");
         let corpus = corpus.join(self.name);
         fs::create_dir_all(&corpus).expect("a directory");
         for (number, seed) in (self.seeds)().into_iter().enumerate() {

@@ -13,7 +13,7 @@ PYTHON = ROOT / "target/clients/python/bin/python"
 RATE = 50
 CALLERS = {
     "crate": ["trimtab", "demo", "caller", "catalog", "--rate", str(RATE)],
-    "grpcio": [PYTHON, ROOT / "cli/tests/interop/callers/caller.py", "xds:///catalog", str(RATE)],
+    "grpcio": [PYTHON, ROOT / "tests/system/interop/callers/caller.py", "xds:///catalog", str(RATE)],
 }
 
 

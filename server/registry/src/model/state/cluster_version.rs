@@ -9,7 +9,7 @@
 //! To add a command or a field, increment [`SUPPORTED`], unless it was incremented since the last
 //! release. Return the new version from [`Command::cluster_version`]. Check
 //! [`Registry::cluster_version`] where an existing command is applied in a new way, or where older
-//! releases would misunderstand a message from another replica. `cli/tests/upgrade/next_release.rs`
+//! releases would misunderstand a message from another replica. `tests/system/upgrade/next_release.rs`
 //! has an example of a new command and a new field.
 
 use crate::model::command::Command;

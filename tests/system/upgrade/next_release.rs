@@ -171,7 +171,7 @@ pub(crate) fn build() -> PathBuf {
     let root = root.parent().expect("the workspace");
     let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join("next-release");
     copy_sources(root, &copy);
-    let changed = modified(&root.join("cli/tests/upgrade/next_release.rs"));
+    let changed = modified(&root.join("tests/system/upgrade/next_release.rs"));
     for (file, old, new) in CHANGES {
         replace(&copy.join(file), old, new, changed);
     }

@@ -6,7 +6,7 @@ import time
 from spring_stage import http, shop
 from stage import NEW, OLD, ROOT, Failed, free_addresses, require, until
 
-SOURCES, INSTALLED = ROOT / "cli/tests/interop/eureka", ROOT / "target/clients/eureka"
+SOURCES, INSTALLED = ROOT / "tests/system/interop/eureka", ROOT / "target/clients/eureka"
 PORTS = {OLD: "41", NEW: "42"}
 
 

@@ -20,11 +20,11 @@ use crate::table::Column;
 
 const PYTHON: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/interop/callers/probe.py"
+    "/../tests/system/interop/callers/probe.py"
 );
 const JAVA_SCRIPT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/interop/callers/probe.js"
+    "/../tests/system/interop/callers/probe.js"
 );
 
 /// The settings of a probe.

@@ -2,7 +2,7 @@
 //! and
 //! `dig`. The client crate of Trimtab runs beside them.
 //!
-//! `cli/tests/interop/install` installs the clients. Scenarios add rows to the table in
+//! `tests/system/interop/install` installs the clients. Scenarios add rows to the table in
 //! docs/reference/client-tests.md.
 //! `TRIMTAB_BLESS=1` writes it.
 //!

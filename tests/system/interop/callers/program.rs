@@ -13,15 +13,15 @@ use crate::instances::SERVICE;
 /// The Python caller of `trimtab demo`.
 const PYTHON: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/interop/callers/caller.py"
+    "/../tests/system/interop/callers/caller.py"
 );
 const IMPATIENT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/interop/callers/impatient.py"
+    "/../tests/system/interop/callers/impatient.py"
 );
 const JAVA_SCRIPT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/interop/callers/caller.js"
+    "/../tests/system/interop/callers/caller.js"
 );
 
 /// With these options, a JVM that runs for a minute needs less CPU time.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 CLIENTS = ROOT / "target/clients/python/bin"
-PYTHON_CALLER = ROOT / "cli/tests/interop/callers/caller.py"
+PYTHON_CALLER = ROOT / "tests/system/interop/callers/caller.py"
 OLD, NEW = "v41", "v42"
 ENDS = ("done", "rolled_back", "taken_over")
 

@@ -59,7 +59,7 @@ def heap_megabytes(pid):
 def random_names(stage):
     """Each of 100,000 responses has a new name of a header, of a cookie and of a field."""
     for group, release in ((OLD, "control"), (NEW, "canary")):
-        serve(stage, group, ["node", ROOT / "cli/tests/interop/responses.js", release])
+        serve(stage, group, ["node", ROOT / "tests/system/interop/responses.js", release])
     connection = HTTPConnection(stage.start_envoy(stage.processes.directory / "bootstrap.json").removeprefix("http://"))
     stage.start("--steps 50% --bake 1h --ignore latency")
     children = Path(f"/proc/{stage.registry.harness.pid}/task").glob("*/children")

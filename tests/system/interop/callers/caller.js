@@ -3,7 +3,7 @@
 // usage: caller.js TARGET RATE XDS_CLIENT
 //
 // XDS_CLIENT is the package with gRPC's xDS client.
-// The lines have the fields of cli/tests/interop/callers/caller.py, except `number`.
+// The lines have the fields of tests/system/interop/callers/caller.py, except `number`.
 // When stdin ends, the program starts no more calls. It ends after the last call.
 
 const grpc = require("@grpc/grpc-js");

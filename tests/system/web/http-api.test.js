@@ -87,7 +87,7 @@ test('schemathesis finds no response that contradicts the description', async ()
   await caller.kill('SIGTERM');
   const program = registry.spawn('env', [
     'no_proxy=*', `${ROOT}target/web/python/bin/schemathesis`, '--no-color',
-    '--config-file', `${ROOT}cli/tests/web/schemathesis.toml`, 'run', `${origin}/openapi.json`,
+    '--config-file', `${ROOT}tests/system/web/schemathesis.toml`, 'run', `${origin}/openapi.json`,
   ]);
   await program.ended;
   assert.equal(program.child.exitCode, 0, program.stdout + program.stderr);

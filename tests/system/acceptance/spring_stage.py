@@ -29,7 +29,7 @@ class Application:
 
     def __init__(self, processes, name, client, main, properties):
         [self.address], installed = free_addresses(1), ROOT / "target/clients" / client
-        require((installed / "inputs").exists(), f"{client} is missing. Run cli/tests/interop/install --eureka")
+        require((installed / "inputs").exists(), f"{client} is missing. Run tests/system/interop/install --eureka")
         host, port = self.address.split(":")
         common = {"server.address": host, "server.port": port, "eureka.instance.hostname": host}
         common |= {"eureka.instance.ip-address": host, "eureka.instance.instance-id": name, "shop.name": name}
