@@ -9,3 +9,5 @@ lint:
 breaking:
   # The strictest rules: users generate code from these files.
   use: [FILE]
+  # Those with a version such as v1alpha1.
+  ignore_unstable_packages: true

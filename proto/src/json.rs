@@ -16,7 +16,7 @@
 //! This is not the canonical JSON of Protocol Buffers, which has strings for revisions and
 //! durations. Scripts could not compare those.
 //!
-//! The generated code calls the functions of this module. `tests/tidy/generated/json.rs` selects
+//! The generated code calls the functions of this module. `codegen/src/json.rs` selects
 //! them, and lists the exceptions.
 
 use std::time::{Duration, SystemTime};

@@ -34,6 +34,15 @@ pub mod v1 {
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("trimtab.v1.binpb");
 }
 
+/// The responses that exist for the console. Any release may change them.
+pub mod screens {
+    /// The unstable version.
+    pub mod v1alpha1 {
+        #![allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
+        include!("generated/trimtab.screens.v1alpha1.rs");
+    }
+}
+
 /// The protocol between replicas. Not for clients.
 pub mod internal {
     /// Version 1.

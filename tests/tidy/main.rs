@@ -7,7 +7,6 @@
 )]
 
 mod docs;
-mod generated;
 mod imports;
 // It needs the packages of the whole workspace, which `cargo test` does not download.
 #[cfg(feature = "full")]

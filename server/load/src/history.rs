@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use trimtab_proto::v1::{GroupCalls, LoadHistory, LoadPeriod};
+use trimtab_proto::screens::v1alpha1::{GroupCalls, LoadHistory, LoadPeriod};
 use trimtab_registry::name::GroupName;
 
 use crate::last_minutes::LastMinutes;

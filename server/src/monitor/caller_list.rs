@@ -1,7 +1,7 @@
 //! Lists the callers of one service, from all replicas.
 
 use tonic::Status;
-use trimtab_proto::v1::{CallerDetail, CallerList};
+use trimtab_proto::screens::v1alpha1::{CallerDetail, CallerList};
 use trimtab_registry::name::ServiceName;
 
 use crate::convert;

@@ -9,9 +9,8 @@ use tokio::time::Instant;
 use tonic::Status;
 use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::urgency::sort_by_urgency;
-use trimtab_proto::v1::{
-    Alarm, DescribeAllRequest, DescribeResponse, Overview, Rollout, ServiceHealth, ServiceTotals,
-};
+use trimtab_proto::screens::v1alpha1::{Overview};
+use trimtab_proto::v1::{Alarm, DescribeAllRequest, DescribeResponse, Rollout, ServiceHealth, ServiceTotals};
 use trimtab_registry::state::Registry;
 
 use crate::convert;

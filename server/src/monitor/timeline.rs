@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use trimtab_proto::v1::{self, TimelineEntry, TimelineKind};
+use trimtab_proto::screens::v1alpha1::{self, TimelineEntry, TimelineKind};
 use trimtab_registry::event::{Event, InstanceChangeKind};
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::instance::LeaseKey;
@@ -119,7 +119,7 @@ impl Timeline {
         self.entries.lock().push(service, now_ms, kind, subject);
     }
 
-    pub(crate) fn of(&self, service: &ServiceName) -> v1::Timeline {
+    pub(crate) fn of(&self, service: &ServiceName) -> v1alpha1::Timeline {
         let entries = self.entries.lock();
         let entries = entries.by_service.get(service).into_iter().flatten();
         let entries = entries.rev().map(|entry| TimelineEntry {
@@ -130,7 +130,7 @@ impl Timeline {
                 Subject::Alarm(message) => message.to_string(),
             },
         });
-        v1::Timeline {
+        v1alpha1::Timeline {
             entries: entries.collect(),
         }
     }

@@ -13,10 +13,8 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
-use trimtab_proto::v1::{
-    AcksRequest, AcksResponse, CallerList, DescribeRequest, HistoryRequest, HistoryResponse,
-    InstanceList, LoadHistory, Session, StatusResponse, Timeline,
-};
+use trimtab_proto::screens::v1alpha1::{CallerList, InstanceList, LoadHistory, Session, Timeline};
+use trimtab_proto::v1::{AcksRequest, AcksResponse, DescribeRequest, HistoryRequest, HistoryResponse, StatusResponse};
 use trimtab_registry::name::ServiceName;
 
 use crate::api::Parts;
@@ -96,7 +94,7 @@ pub(crate) async fn session(
 pub(crate) async fn map(
     State(parts): State<Parts>,
     Query(query): Query<MapQuery>,
-) -> Answer<trimtab_proto::v1::ServiceMap> {
+) -> Answer<trimtab_proto::screens::v1alpha1::ServiceMap> {
     let center = query
         .service
         .map(|name| ServiceName::parse(&name))

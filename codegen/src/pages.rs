@@ -1,11 +1,10 @@
 //! Generates the reference pages of the alarms and of the HTTP API.
 
 use std::fmt::Write;
-use std::fs;
 
 use serde_json::Value;
 
-use crate::root;
+use crate::read;
 
 const ALARMS: &str = "# Alarms
 
@@ -18,8 +17,7 @@ const PATHS: &str = "# HTTP paths
 Generated from `/openapi.json`, which also describes the responses. [The guide](../guides/http-api.md) has examples and errors.
 ";
 
-#[test]
-fn page_of_the_alarms_is_that_of_the_proto_file() {
+pub(crate) fn alarms() -> String {
     let proto = read("proto/trimtab/v1/alarm.proto");
     let (_, kinds) = proto.split_once("ALARM_KIND_UNSPECIFIED").expect("kinds");
     let (mut page, mut comment) = (ALARMS.to_owned(), String::new());
@@ -40,27 +38,23 @@ fn page_of_the_alarms_is_that_of_the_proto_file() {
             comment.clear();
         }
     }
-    check("alarms.md", &page);
+    page
 }
 
-#[test]
-fn page_of_the_http_paths_is_that_of_the_openapi_file() {
-    let api: Value = read("server/src/api/http/openapi.json")
-        .parse()
-        .expect("JSON");
+pub(crate) fn http_paths(api: &Value) -> String {
     let mut page = PATHS.to_owned();
     for (path, methods) in entries(&api["paths"]) {
         for (method, operation) in entries(methods) {
             let (method, summary) = (method.to_uppercase(), text(&operation["summary"]));
             write!(page, "\n## `{method} {path}`\n\n{summary}.\n").expect("written");
-            let rows = field_rows(&api, operation);
+            let rows = field_rows(api, operation);
             if !rows.is_empty() {
                 write!(page, "\n| field | type | meaning |\n|---|---|---|\n{rows}")
                     .expect("written");
             }
         }
     }
-    check("http.md", &page);
+    page
 }
 
 /// A row for each field of the query or the body.
@@ -99,19 +93,4 @@ fn entries(object: &Value) -> Vec<(&str, &Value)> {
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-fn read(path: &str) -> String {
-    fs::read_to_string(root().join(path)).expect(path)
-}
-
-fn check(name: &str, page: &str) {
-    let path = format!("docs/reference/{name}");
-    if std::env::var_os("TRIMTAB_BLESS").is_some() {
-        fs::write(root().join(&path), page).expect("writable");
-    }
-    assert!(
-        read(&path) == page,
-        "{path} is old. To update it: TRIMTAB_BLESS=1 cargo test --test tidy -- page_of"
-    );
 }

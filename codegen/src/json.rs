@@ -1,4 +1,4 @@
-//! Selects the serde attributes of the messages of `trimtab.v1`. `proto/src/json.rs` describes the
+//! Selects the serde attributes of the messages of the API. `proto/src/json.rs` describes the
 //! resulting JSON.
 //!
 //! The attributes follow from the type and the name of a field. So a new field needs no entry
@@ -9,7 +9,13 @@ use prost_types::field_descriptor_proto::Type;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use tonic_prost_build::Builder;
 
-const PACKAGE: &str = "trimtab.v1";
+const STABLE: &str = "trimtab.v1";
+
+/// The packages that have a JSON form, each with its Rust module.
+pub(super) const PACKAGES: [(&str, &str); 2] = [
+    (STABLE, "crate::v1"),
+    ("trimtab.screens.v1alpha1", "crate::screens::v1alpha1"),
+];
 
 const NULL_IF_EMPTY: &str = r#"serialize_with = "crate::json::null_if_empty""#;
 
@@ -52,33 +58,39 @@ pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
 /// Messages and enums that the HTTP API also reads, in the same JSON.
 const READ: &[&str] = &["IfHeld", "IfNoData", "NamedValue", "RolloutPlan", "Rule"];
 
-/// Makes all types of the package derive `Serialize`.
-pub(super) fn derive(builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
-    let mut attributes = Attributes::default();
-    for file in &descriptors.file {
-        if file.package() == PACKAGE {
-            attributes.add_scope("", &file.message_type, &file.enum_type);
-        }
+/// Makes all types of the [`PACKAGES`] derive `Serialize`.
+pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
+    for (package, _) in PACKAGES {
+        builder = builder.type_attribute(format!(".{package}"), "#[derive(serde::Serialize)]");
     }
-    for (field, _) in EXCEPTIONS {
-        let exists = attributes.fields.iter().any(|(path, _)| path == field);
-        assert!(exists, "EXCEPTIONS has {field}, which is not in {PACKAGE}");
-    }
-
-    let path = |name: &str| format!(".{PACKAGE}.{name}");
-    let mut builder = builder.type_attribute(format!(".{PACKAGE}"), "#[derive(serde::Serialize)]");
     for name in READ {
         let derive = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
-        builder = builder.type_attribute(path(name), derive);
+        builder = builder.type_attribute(format!(".{STABLE}.{name}"), derive);
     }
-    builder = builder.type_attribute(path("RolloutPlan"), "#[serde(default)]");
-    for (name, attribute) in attributes.types {
-        builder = builder.type_attribute(path(&name), format!("#[serde({attribute})]"));
-    }
-    for (name, attribute) in attributes.fields {
-        if !attribute.is_empty() {
-            builder = builder.field_attribute(path(&name), format!("#[serde({attribute})]"));
+    builder = builder.type_attribute(format!(".{STABLE}.RolloutPlan"), "#[serde(default)]");
+
+    let mut fields = Vec::new();
+    for (package, _) in PACKAGES {
+        let mut attributes = Attributes::default();
+        for file in descriptors.file.iter().filter(|file| file.package() == package) {
+            attributes.add_scope("", &file.message_type, &file.enum_type);
         }
+
+        let path = |name: &str| format!(".{package}.{name}");
+        for (name, attribute) in attributes.types {
+            builder = builder.type_attribute(path(&name), format!("#[serde({attribute})]"));
+        }
+        for (name, attribute) in attributes.fields {
+            if !attribute.is_empty() {
+                builder = builder.field_attribute(path(&name), format!("#[serde({attribute})]"));
+            }
+            fields.push(name);
+        }
+    }
+
+    for (field, _) in EXCEPTIONS {
+        let exists = fields.iter().any(|name| name == field);
+        assert!(exists, "EXCEPTIONS has {field}, which is not in the API");
     }
     builder
 }
@@ -191,9 +203,13 @@ fn for_reading(field: &FieldDescriptorProto) -> String {
 
 /// Converts `.trimtab.v1.Outer.Inner` to `crate::v1::outer::Inner`.
 fn rust_path(type_name: &str) -> String {
-    let name = type_name.trim_start_matches(&format!(".{PACKAGE}."));
+    let (name, module) = PACKAGES
+        .iter()
+        .find_map(|(package, module)| Some((type_name.strip_prefix(&format!(".{package}."))?, module)))
+        .expect("a type of the API");
+
     let mut parts: Vec<&str> = name.split('.').collect();
     let name = parts.pop().unwrap_or_default().to_upper_camel_case();
     let modules = parts.iter().map(|outer| outer.to_snake_case() + "::");
-    format!("crate::v1::{}{name}", modules.collect::<String>())
+    format!("{module}::{}{name}", modules.collect::<String>())
 }

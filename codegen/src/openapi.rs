@@ -1,8 +1,7 @@
 //! Generates `openapi.json` from the operations in `openapi.toml`, and from the messages of
-//! `trimtab.v1` with their comments.
+//! the API with their comments.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs;
 
 use heck::ToShoutySnakeCase as _;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -11,17 +10,16 @@ use prost_types::{
 };
 use serde_json::{Map, Value, json};
 
-use super::{PROTO, json};
+use crate::json;
+use crate::protos::PROTO;
 
 const REFERENCE: &str = "#/components/schemas/";
 
 /// The comments of a file, by the path of their element in its descriptor.
 struct Comments(HashMap<Vec<i32>, String>);
 
-#[test]
-fn generated_code_has_the_description_of_the_http_api() {
-    let folder = crate::root().join("server/src/api/http");
-    let source = fs::read_to_string(folder.join("openapi.toml")).expect("readable");
+pub(crate) fn description() -> Value {
+    let source = crate::read("server/src/api/http/openapi.toml");
     let source: Value = toml::from_str(&source).expect("valid TOML");
     let mut paths = json!({});
     for source_of_one in source["operation"].as_array().expect("operations") {
@@ -33,23 +31,12 @@ fn generated_code_has_the_description_of_the_http_api() {
     all.extend(object(&source["schemas"]));
     let mut used = Map::new();
     add_referenced(&paths, &all, &mut used);
-    let description = json!({
+    json!({
         "openapi": "3.1.0",
         "info": source["info"],
         "paths": paths,
         "components": {"schemas": used},
-    });
-    let text = format!("{description:#}\n");
-    let path = folder.join("openapi.json");
-    if std::env::var_os("TRIMTAB_BLESS").is_some() {
-        fs::write(&path, &text).expect("writable");
-    }
-    assert!(
-        fs::read_to_string(&path).expect("readable") == text,
-        "{} is outdated. To update it: \
-         TRIMTAB_BLESS=1 cargo test --test tidy -- generated_code",
-        path.display()
-    );
+    })
 }
 
 fn operation(path: &str, source: &Value, common: &Value) -> Value {
@@ -117,7 +104,7 @@ fn schemas_of_messages() -> Map<String, Value> {
     let public = files
         .file
         .iter()
-        .filter(|file| file.package() == "trimtab.v1");
+        .filter(|file| json::PACKAGES.iter().any(|(name, _)| file.package() == *name));
     let mut schemas = Map::new();
     let mut flattened = Vec::new();
     for file in public {
