@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use crate::v1::alarm::Action;
-use crate::v1::{Alarm, GroupRef, InstanceRef};
+use crate::v1::{Action, Alarm};
 
 impl Alarm {
     /// The message and the advice. It ends with a colon if there is an action.
@@ -30,22 +29,6 @@ impl fmt::Display for Alarm {
 /// The command line that executes the action.
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rollback(GroupRef { service, group }) => {
-                write!(f, "trimtab rollback {service} {group}")
-            }
-            Self::Switch(GroupRef { service, group }) => {
-                write!(f, "trimtab switch {service} {group}")
-            }
-            Self::Drain(InstanceRef {
-                service,
-                instance_id,
-            }) => write!(f, "trimtab instance drain {service} {instance_id}"),
-            Self::Undrain(InstanceRef {
-                service,
-                instance_id,
-            }) => write!(f, "trimtab instance undrain {service} {instance_id}"),
-            Self::Command(command) => f.write_str(command),
-        }
+        f.write_str(&self.command)
     }
 }

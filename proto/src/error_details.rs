@@ -1,13 +1,19 @@
 //! The parts of an error that programs read. The message is for people, and may change.
 //!
 //! A gRPC status has them in a `google.rpc.ErrorInfo` with the domain `trimtab`. Its metadata has
-//! the keys `field` and `overrides`. The overrides are separated by commas.
+//! the keys `field` and `overrides`. The overrides are separated by commas. Each further detail
+//! is an [`Action`].
 
 use std::collections::HashMap;
 
+use prost::Message as _;
+use prost_types::Any;
 use tonic::{Code, Status};
-use tonic_types::StatusExt;
+use tonic_types::{StatusExt, pb};
 
+use crate::v1::Action;
+
+const ACTION_TYPE: &str = "type.googleapis.com/trimtab.v1.Action";
 const DOMAIN: &str = "trimtab";
 const FIELD: &str = "field";
 const OVERRIDES: &str = "overrides";
@@ -22,6 +28,8 @@ pub struct ErrorDetails {
     /// The fields of the request that overrule the refusal: `force`, `retry`, `replace` or
     /// `min_ready`. One of them is enough.
     pub overrides: Vec<String>,
+    /// The next steps that the message advises.
+    pub actions: Vec<Action>,
 }
 
 /// A cause that is more precise than the status code.
@@ -72,6 +80,7 @@ impl ErrorDetails {
         Self {
             reason: Some(reason),
             field: None,
+            actions: Vec::new(),
             overrides: overrides.iter().map(ToString::to_string).collect(),
         }
     }
@@ -88,6 +97,7 @@ impl ErrorDetails {
                 .into_iter()
                 .find(|reason| reason.name() == info.reason),
             field: info.metadata.remove(FIELD),
+            actions: actions(status),
             overrides: overrides.split_terminator(',').map(str::to_owned).collect(),
         }
     }
@@ -103,6 +113,24 @@ impl ErrorDetails {
             metadata.insert(OVERRIDES.to_owned(), self.overrides.join(","));
         }
         let details = tonic_types::ErrorDetails::with_error_info(reason.name(), DOMAIN, metadata);
-        Status::with_error_details(code, message, details)
+        let status = Status::with_error_details(code, message, details);
+
+        // `tonic_types` encodes only Google's own types of details.
+        let mut encoded = pb::Status::decode(status.details()).unwrap_or_default();
+        encoded.details.extend(self.actions.iter().map(|action| Any {
+            type_url: ACTION_TYPE.to_owned(),
+            value: action.encode_to_vec(),
+        }));
+        Status::with_details(code, status.message(), encoded.encode_to_vec().into())
     }
+}
+
+fn actions(status: &Status) -> Vec<Action> {
+    pb::Status::decode(status.details())
+        .unwrap_or_default()
+        .details
+        .iter()
+        .filter(|detail| detail.type_url == ACTION_TYPE)
+        .filter_map(|detail| Action::decode(detail.value.as_slice()).ok())
+        .collect()
 }

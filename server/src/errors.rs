@@ -3,9 +3,11 @@
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use trimtab_proto::error_details::{ErrorDetails, Reason};
+use trimtab_registry::notice::Notice;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::{Invalid, RefusalKind, Rejection};
 
+use crate::advice;
 use crate::raft::conf_change::{ChangeError, LeaderTransferError};
 use crate::raft::error::{DeliverError, ProposeError};
 use crate::raft::snapshot_receiver::TransferError;
@@ -30,18 +32,26 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
     if let Rejection::Invalid(invalid) = rejection {
         return from_invalid(invalid);
     }
-    let (message, overrides) = (rejection.to_string(), rejection.overrides());
-    match rejection.kind() {
-        RefusalKind::Invalid => Status::invalid_argument(message),
-        RefusalKind::NotFound => Status::not_found(message),
-        RefusalKind::Full => Status::resource_exhausted(message),
-        RefusalKind::Outdated => Status::aborted(message),
+
+    let notice = Notice::from(&rejection);
+    let message = advice::text(&notice);
+    let reason = match rejection.kind() {
+        RefusalKind::Invalid => return Status::invalid_argument(message),
+        RefusalKind::NotFound => return Status::not_found(message),
+        RefusalKind::Full => return Status::resource_exhausted(message),
+        RefusalKind::Outdated => return Status::aborted(message),
         RefusalKind::Refused if matches!(rejection, Rejection::GroupRetiring { .. }) => {
-            refusal(Reason::GroupRetiring, message, &overrides)
+            Reason::GroupRetiring
         }
-        RefusalKind::Refused => refusal(Reason::Refused, message, &overrides),
-        RefusalKind::NotReady => refusal(Reason::NotReady, message, &overrides),
-    }
+        RefusalKind::Refused => Reason::Refused,
+        RefusalKind::NotReady => Reason::NotReady,
+    };
+
+    let details = ErrorDetails {
+        actions: advice::actions(&notice),
+        ..ErrorDetails::new(reason, &rejection.overrides())
+    };
+    details.into_status(Code::FailedPrecondition, message)
 }
 
 /// The status of a check that `force` overrules.

@@ -10,6 +10,7 @@
 extern crate self as trimtab_server;
 
 pub mod adapters;
+mod advice;
 pub mod api;
 pub mod audit;
 pub mod auth;

@@ -29,6 +29,7 @@ const SERVER: &[&[&str]] = &[
     &["convert"],
     &["config::console", "config::prometheus", "config::error"],
     &[
+        "advice",
         "latency_histogram",
         "long_work",
         "sparse_map",
@@ -64,6 +65,7 @@ const REGISTRY: &[&[&str]] = &[
     &[
         "model::group_state",
         "model::limits",
+        "model::notice",
         "model::printable",
         "model::revision",
         "model::validation_error",

@@ -137,9 +137,7 @@ async fn send_when_unused(
             return Err(Error::Refused(reason));
         }
         if !std::mem::replace(&mut is_told, true) {
-            // The advice after the first sentence is for a command that does not wait.
-            let cause = reason.message.split(". ").next().unwrap_or_default();
-            context.output.note(&format!("waiting: {cause}"));
+            context.output.note(&format!("waiting: {reason}"));
             let status = context
                 .admin
                 .describe(&args.service)

@@ -23,8 +23,7 @@ pub(crate) fn list(alarms: &[Alarm]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::v1::GroupRef;
-    use trimtab_proto::v1::alarm::Action;
+    use trimtab_proto::v1::Action;
 
     use super::*;
 
@@ -33,10 +32,10 @@ mod tests {
         let alarm = Alarm {
             message: "v44 fails 29.9% of its 609 calls, v41 0.0%".into(),
             advice: "If v44 is new".into(),
-            action: Some(Action::Rollback(GroupRef {
-                service: "catalog".into(),
-                group: "v44".into(),
-            })),
+            action: Some(Action {
+ command: "trimtab rollback catalog v44".into(),
+ ..Action::default()
+ }),
             ..Alarm::default()
         };
         assert_eq!(

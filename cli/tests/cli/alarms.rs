@@ -125,7 +125,7 @@ fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
     });
     assert!(
         status["alarms"][0]["action"]
-            == json!({"undrain": {"service": "catalog", "instance_id": "a"}}),
+            == json!({"kind": "undrain", "service": "catalog", "target": "a", "command": "trimtab instance undrain catalog a"}),
         "{status:#}"
     );
     registry.json(&["instance", "undrain", "catalog", "a"]);

@@ -1,6 +1,6 @@
 // The changes that the console can make. Each has its request, its command line, and its texts.
 
-/** @import { Alarm } from 'trimtab-api' */
+/** @import { Action as Advised } from 'trimtab-api' */
 import { share } from './format.js';
 
 /**
@@ -117,17 +117,23 @@ export function steering({ id, targets: [{ service, canary }] }) {
 }
 
 /**
- * The change that an alarm proposes.
- * @param {Alarm} alarm
+ * The change that an alarm or a refusal advises. `undefined` if the console cannot make it.
+ * @param {Advised} advised
  * @returns {Action | undefined}
  */
-export function proposal({ action }) {
-  if (action?.rollback) return rollBack(action.rollback.service, action.rollback.group);
-  if (action?.switch) return switchTo(action.switch.service, action.switch.group);
-  const instance = action?.drain ?? action?.undrain;
-  if (!instance) return undefined;
-  const change = (action?.drain ? drain : undrain)(instance.service, instance.instance_id);
-  return { ...change, label: `${change.label} ${instance.instance_id}` };
+export function proposal({ kind, service, target }) {
+  const steer = steering({ targets: [{ service, canary: target }] });
+  switch (kind) {
+    case 'rollback': return rollBack(service, target);
+    case 'switch': return switchTo(service, target);
+    case 'drain': return { ...drain(service, target), label: `Drain ${target}` };
+    case 'undrain': return { ...undrain(service, target), label: `Undrain ${target}` };
+    case 'start_rollout': return startRollout(service, target, false);
+    case 'retry_rollout': return startRollout(service, target, true);
+    case 'promote': return steer.promote;
+    case 'abort': return steer.abort;
+    default: return undefined;
+  }
 }
 
 /** @param {string[]} words Arguments of `trimtab`. They are quoted for a POSIX shell. */

@@ -3,7 +3,7 @@
 /** @import { Tone } from './parts.js' */
 /** @import { Alarm, DescribeResponse } from 'trimtab-api' */
 import { proposal } from './actions.js';
-import { control } from './commands.js';
+import { ROOT, servicePath } from './api.js';
 import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
 import { label, timeOfDay } from './format.js';
@@ -34,16 +34,19 @@ export function alarmList(alarms) {
 /** @param {Alarm} alarm */
 function alarmItem(alarm) {
   const tone = alarm.severity === 'warning' ? 'warn' : 'bad';
-  const action = proposal(alarm);
-  const line = alarm.action?.command;
+  const action = alarm.action && proposal(alarm.action);
   const since = alarm.since && [` · since ${timeOfDay(Date.parse(alarm.since))}, `, ago(alarm.since)];
   return h('li.alarm', { key: `${alarm.kind} ${alarm.group} ${alarm.replica_id}`, class: tone },
     icon(tone),
     h('div.alarm-text', {},
-      h('p.alarm-message', {}, prose(alarm.message, [alarm])),
+      h('p.alarm-message', {}, prose(alarm.message)),
       h('p.muted', {}, label(alarm.severity), since)),
     (alarm.advice || alarm.action) && h('div.alarm-action', { class: !action && 'below' },
       alarm.advice && h('span', {}, prose(alarm.action ? `${alarm.advice}:` : alarm.advice)),
-      action && actionButton(action, action.isUrgent ? 'danger' : 'primary'),
-      line && (control(line, actionButton) ?? command(line))));
+      action ? actionButton(action, action.isUrgent ? 'danger' : 'primary') : alarm.action && linkOrCommand(alarm.action)));
+}
+
+/** @param {import('trimtab-api').Action} action */
+function linkOrCommand({ kind, service, command: line }) {
+  return kind === 'show_service' ? h('a.link', { href: ROOT + servicePath(service) }, `the page of ${service}`) : command(line);
 }

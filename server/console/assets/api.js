@@ -7,12 +7,13 @@ const CHANGE_TIMEOUT_MS = 40_000;
 export const ROOT = new URL('..', import.meta.url).pathname.slice(0, -1);
 
 export class ApiError extends Error {
-  /** @param {{code: string, message: string, hints?: string[], overrides?: string[]}} error */
-  constructor({ code, message, hints = [], overrides = [] }) {
+  /** @param {{code: string, message: string, hints?: string[], overrides?: string[], actions?: import('trimtab-api').Action[]}} error */
+  constructor({ code, message, hints = [], overrides = [], actions = [] }) {
     super(message);
     this.code = code;
     this.hints = hints;
     this.overrides = overrides;
+    this.actions = actions;
   }
 
   /**

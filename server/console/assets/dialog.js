@@ -4,9 +4,8 @@
 /** @import { Result } from './change.js' */
 /** @import { Child } from './dom.js' */
 /** @import { ApiError } from './api.js' */
-import { commandLine } from './actions.js';
+import { commandLine, proposal } from './actions.js';
 import { Change } from './change.js';
-import { withControls } from './commands.js';
 import { h, patch } from './dom.js';
 import { WHOLE, count, plural, rulesText, sentence, share } from './format.js';
 import { weightBar } from './groups.js';
@@ -48,15 +47,11 @@ export function actionButton(action, style) {
 }
 
 /**
- * Shows a message of the registry, with buttons and links in place of its commands.
- * A message can have a method or a reason that a client chose. So each button names its service.
+ * Shows a message of the registry. As in Markdown, backticks enclose code.
  * @param {string} text
- * @param {{service: string}[]} [subjects] If set, only these services get buttons.
  */
-export function prose(text, subjects) {
-  return withControls(sentence(text), (action) => (subjects?.every(({ service }) => service !== action.service)
-    ? undefined
-    : actionButton({ ...action, label: action.title }, 'small inline')));
+export function prose(text) {
+  return sentence(text).split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part));
 }
 
 /** @param {string[]} texts */
@@ -186,6 +181,7 @@ function refusal({ action, overrides }, error) {
   const offered = OVERRIDES.filter((name) => error.overrides.includes(name) && !overrides.includes(name));
   return notice('bad', h('strong', {}, 'Nothing was changed.'), errorText(error),
     h('div.actions', {},
+      error.actions.map(proposal).map((advised) => advised && actionButton({ ...advised, label: advised.title })),
       choice('Preview again', overrides),
       offered.map((name) => choice(`Preview with --${name}`, [...overrides, name]))));
 }

@@ -180,7 +180,7 @@ function rolloutItem(rollout, isServiceFaulty) {
     h('div.rollout-text', {},
       h('div.titled', {}, rollout.targets.map((target) => serviceLink(target.service)), rolloutBadge(rollout, isServiceFaulty)),
       h('p', {}, rolloutState(rollout)),
-      rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message, rollout.targets))),
+      rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message))),
     steps(rollout),
     h('div.actions', {}, isLive(rollout) && !isBake(rollout)
       ? actionButton(steering(rollout).abort, isFailing(rollout) ? 'danger' : '')

@@ -15,6 +15,6 @@ pub use encoding::snapshot;
 pub use model::state::{address_index, cluster_version, rollouts};
 pub use model::{
     cluster_changes, command, drain, event, group, history, instance, instances, limits, name,
-    outcome, policy, printable, rejection, revision, rollout, route, rule, service, source, state,
+    notice, outcome, policy, printable, rejection, revision, rollout, route, rule, service, source, state,
     text, view,
 };

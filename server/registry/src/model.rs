@@ -14,6 +14,7 @@ pub mod instances;
 pub mod limits;
 pub(crate) mod metadata;
 pub mod name;
+pub mod notice;
 pub mod outcome;
 pub mod policy;
 pub mod printable;

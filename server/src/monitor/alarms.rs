@@ -7,11 +7,11 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use trimtab_proto::v1::alarm::Action;
-use trimtab_proto::v1::{Alarm, AlarmKind, GroupRef, Severity};
-use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_proto::v1::{Action, Alarm, AlarmKind, Severity};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::notice::Verb;
 
-use crate::convert;
+use crate::{advice, convert};
 
 mod address_conflicts;
 pub(crate) mod callers;
@@ -77,15 +77,13 @@ fn since(now_ms: u64, age: Duration) -> Option<Timestamp> {
     now_ms.checked_sub(age_ms).map(convert::timestamp)
 }
 
-fn group_ref(service: &ServiceName, group: &GroupName) -> GroupRef {
-    GroupRef {
-        service: service.to_string(),
-        group: group.to_string(),
-    }
+/// `target` is the group or the instance that the verb needs.
+fn action(verb: Verb, service: &ServiceName, target: &str) -> Option<Action> {
+    Some(advice::action(verb, service.as_str(), target))
 }
 
 fn command(line: impl Into<String>) -> Option<Action> {
-    Some(Action::Command(line.into()))
+    Some(advice::command(line.into()))
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use trimtab_registry::command::{Command, Shift, Teardown};
 use trimtab_registry::outcome::{Effect, Outcome, Routed};
 use trimtab_registry::rejection::Invalid;
 
+use crate::advice;
 use crate::convert;
 use crate::errors::{from_invalid, unexpected_outcome, unless_forced};
 use crate::monitor::unsupported_settings;
@@ -56,8 +57,8 @@ impl Operations {
                 let (revision, changes) = routed(&outcome);
                 let notes = notes.into_iter().filter(|_| !changes.is_empty());
                 let unsupported = self.find_unsupported(&outcome).await;
-                let warnings = outcome.warnings.into_iter().chain(failures).chain(notes);
-                let warnings = warnings.chain(unsupported).collect();
+                let others = failures.into_iter().chain(notes).chain(unsupported);
+                let warnings = advice::warnings(&outcome.warnings, others);
                 Ok(ShiftResponse {
                     revision,
                     changes,
@@ -86,7 +87,7 @@ impl Operations {
             .decide_for(&client, Command::Rollback(command), dry_run)
             .await?
         {
-            Outcome::RolledBack(mut outcome) => {
+            Outcome::RolledBack(outcome) => {
                 let mut warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
                 if warnings.is_empty()
                     && let Some(status) = status
@@ -94,12 +95,11 @@ impl Operations {
                     warnings =
                         error_rate_guard::failing_targets(&status.services, &outcome.changes);
                 }
-                outcome.warnings.extend(warnings);
                 let (revision, changes) = routed(&outcome);
                 Ok(RollbackResponse {
                     revision,
                     changes,
-                    warnings: outcome.warnings,
+                    warnings: advice::warnings(&outcome.warnings, warnings),
                     dry_run,
                 })
             }
@@ -154,7 +154,7 @@ impl Operations {
             } => Ok(TeardownResponse {
                 revision: revision.0,
                 instances: instances.saturating_sub(of_eureka),
-                warnings: warnings.into_iter().chain(notes).collect(),
+                warnings: advice::warnings(&warnings, notes),
                 dry_run,
             }),
             other => Err(unexpected_outcome(&other)),
@@ -181,7 +181,7 @@ impl Operations {
             } => Ok(AdjustInstanceResponse {
                 revision: revision.0,
                 instance: instance.map(|instance| convert::instance(&instance)),
-                warnings,
+                warnings: advice::warnings(&warnings, []),
                 dry_run,
             }),
             other => Err(unexpected_outcome(&other)),

@@ -7,6 +7,7 @@ use trimtab_proto::v1::{
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::{Outcome, Routed};
 
+use crate::advice;
 use crate::convert;
 use crate::errors::{from_invalid, unexpected_outcome};
 use crate::operations::Operations;
@@ -51,7 +52,7 @@ impl Operations {
             joined,
             signals,
             changes: routed(&outcome).1,
-            warnings: [outcome.warnings, query_warnings].concat(),
+            warnings: advice::warnings(&outcome.warnings, query_warnings),
             dry_run,
         })
     }
@@ -69,13 +70,12 @@ impl Operations {
         let outcome = self
             .decide_for(&client, Command::SteerRollout(command), dry_run)
             .await?;
-        let (rollout, _, mut outcome) = self.describe_outcome(outcome).await?;
+        let (rollout, _, outcome) = self.describe_outcome(outcome).await?;
         let warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
-        outcome.warnings.extend(warnings);
         Ok(SteerRolloutResponse {
             rollout: Some(rollout),
             changes: routed(&outcome).1,
-            warnings: outcome.warnings,
+            warnings: advice::warnings(&outcome.warnings, warnings),
             dry_run,
         })
     }

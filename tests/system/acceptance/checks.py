@@ -139,7 +139,7 @@ def faulty_canary(client, stage):
     named, end = {}, time.time() + MINUTE
     while time.time() < end:
         alarms = (stage.registry.json(f"status {stage.service}") or {}).get("alarms", [])
-        require(not any("rollback" in (alarm["action"] or {}) for alarm in alarms), f"a rollback is advised: {alarms}")
+        require(not any((alarm["action"] or {}).get("kind") == "rollback" for alarm in alarms), f"a rollback is advised: {alarms}")
         said = [("an alarm", alarm["message"]) for alarm in alarms]
         said.append(("the rollout", (stage.rollout() or {}).get("message", "")))
         named = {source: message for source, message in said if "faulty-1" in message} | named

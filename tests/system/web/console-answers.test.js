@@ -62,20 +62,21 @@ test('a heading sorts its table, and the URL keeps the order', async (t) => {
   await shows('Services', 'pay mail cart');
 });
 
-test('a command in a message becomes a button, unless it is quoted or for another service', async (t) => {
+test('a refusal offers a button for each next step that it advises', async (t) => {
   await registry.servers('mail', 'v2', 2);
   await registry.cli('rollout', 'start', 'mail', 'v2', '--step-time', '1h', '--no-wait');
-  const refusal = await registry.cli('switch', 'mail', 'v2').catch(({ stdout, stderr }) => JSON.parse(stdout || stderr));
   const page = await openPage(t, browser, origin);
   await live(page);
-  await page.evaluate(async (text) => {
-    const [{ prose }, { patch }] = await Promise.all([import('/assets/dialog.js'), import('/assets/dom.js')]);
-    patch(document.body.appendChild(document.createElement('aside')), prose(text, [{ service: 'mail' }]));
-  }, `"x: trimtab rollback mail v1. " y: trimtab rollback pay v1. ${refusal.error.message}`);
-  const buttons = page.getByRole('complementary').getByRole('button');
-  assert.deepEqual(await buttons.allTextContents(), ['Promote the rollout of v2 in mail', 'Roll back v2 of mail']);
-  await buttons.last().click();
-  await page.getByRole('dialog').getByRole('button', { name: 'Roll back v2', disabled: false }).click();
+  await page.evaluate(async () => {
+    const paths = ['/assets/actions.js', '/assets/dialog.js', '/assets/dom.js'];
+    const [{ switchTo }, { actionButton }, { patch }] = await Promise.all(paths.map((path) => import(path)));
+    patch(document.body.appendChild(document.createElement('aside')), actionButton(switchTo('mail', 'v2')));
+  });
+  await page.getByRole('button', { name: 'Switch to v2' }).click();
+  const dialog = page.getByRole('dialog');
+  await dialog.getByRole('button', { name: 'Promote the rollout of v2 in mail' }).waitFor();
+  await dialog.getByRole('button', { name: 'Roll back v2 of mail' }).click();
+  await dialog.getByRole('button', { name: 'Roll back v2', exact: true, disabled: false }).click();
   await page.getByText('The change is made.').waitFor();
   assert.equal((await registry.cli('rollout', 'status', 'mail')).rollout.state, 'rolled_back');
 });

@@ -9,8 +9,7 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
 use trimtab_admin::percent::WHOLE;
 use trimtab_admin::rollout::{Plan, RolloutKey, Start};
-use trimtab_proto::v1::alarm::Action;
-use trimtab_proto::v1::{GroupRef, Rollout, RolloutState};
+use trimtab_proto::v1::{ActionKind, GroupRef, Rollout, RolloutState};
 
 use super::calls::{Calls, ClientCalls};
 use super::processes::Processes;
@@ -136,13 +135,13 @@ impl Story<'_> {
         .await?;
         self.screen.say(&format!("The alarm: {alarm}"));
         sleep(self.pause).await;
-        let Some(Action::Rollback(GroupRef { service, group })) = alarm.action else {
+        let Some(action) = alarm.action.filter(|action| action.kind() == ActionKind::Rollback) else {
             return Ok(false);
         };
         self.screen.say("The person runs that command.");
         admin
             .rollback(
-                &[RollbackTarget::new(&service, Undo::Group(group))],
+                &[RollbackTarget::new(&action.service, Undo::Group(action.target))],
                 &options(),
             )
             .await?;

@@ -141,7 +141,7 @@ fn alarm_about_the_control_or_the_only_release_advises_no_rollback() {
     let promote = "trimtab rollout promote catalog v2 --all";
     wait_until("the advice to promote", || {
         let action = alarm("release_fails")["action"].clone();
-        assert_eq!(action["rollback"], Value::Null);
+        assert_ne!(action["kind"], "rollback");
         (action["command"] == promote).then_some(())
     });
     assert_eq!(alarm("calls_fail")["severity"], "critical");
@@ -171,8 +171,8 @@ fn alarm_about_a_change_that_the_plan_accepts_advises_no_rollback() {
     );
     let is_raised = |status: &Value| status["alarms"][0]["kind"] == "release_fails";
     let status = releases.registry.until(&["status", "catalog"], is_raised);
-    let action = json!({"command": "trimtab rollout status catalog"});
-    assert_eq!(status["alarms"][0]["action"], action);
+    let command = &status["alarms"][0]["action"]["command"];
+    assert_eq!(command, "trimtab rollout status catalog");
 }
 
 #[test]

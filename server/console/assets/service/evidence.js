@@ -30,7 +30,7 @@ export function rolloutCard(rollout, isServiceFaulty) {
     !isBake(rollout) && h('div.actions', {}, buttons(rollout)),
     comparison(rollout),
     isLive(rollout) && !isBake(rollout) && rollout.step !== null && !hasWorseSignal(rollout) && evidence(rollout),
-    rollout.message && h('p', {}, prose(rollout.message, rollout.targets)),
+    rollout.message && h('p', {}, prose(rollout.message)),
     isLive(rollout) && analysis?.control_problem && notice('warn', `A rollback may do harm: ${analysis.control_problem}.`),
     isLive(rollout) && !can_roll_back &&
       notice('warn', `${controls.join(' + ')} cannot take all calls back: too few instances are ready.`),
@@ -85,7 +85,7 @@ function signalRows({ name, answer, message, metrics }, shown) {
     metrics.map(metricRow),
     name === 'service' && metrics.length > 0 &&
       h('tr', {}, h('td.reason', { colspan: '4' }, 'These columns show both releases together, and their baseline.')),
-    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message, []))));
+    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message))));
 }
 
 /** @param {Metric} metric */

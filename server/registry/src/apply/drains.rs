@@ -1,6 +1,7 @@
 //! Drains of instances by operators. A drain belongs to an instance id, and stays when that id
 //! registers again in the same group.
 
+use crate::model::notice::Verb;
 use crate::model::command::{AdjustInstance, Adjustment, Change};
 use crate::model::drain::Drain;
 use crate::model::history::ChangeKind;
@@ -44,7 +45,8 @@ impl Service {
                 what: format!("the number of drained instances of service {}", self.name),
                 bound: DRAINS_MAX as u64,
                 remedy:
-                    "end drains with `trimtab instance undrain`, or tear the group down".to_owned(),
+                    "end drains, or tear the group down".to_owned(),
+verb: Some(Verb::Undrain),
             })?);
         }
         let drain = Drain {

@@ -1,5 +1,6 @@
 //! Drains and capacities that operators set on instances.
 
+use crate::model::notice::{NextStep, Notice, Verb};
 use crate::apply::routing::expect;
 use crate::guards::last_ready::rank;
 use crate::model::answered_request::{AnsweredRequest, Asked};
@@ -112,16 +113,15 @@ impl Service {
 
 /// Warns if the instance's group has weight but no ready instance, or if no
 /// instance that takes calls is left.
-fn warn(service: &Service, instance: &Instance) -> Vec<String> {
+fn warn(service: &Service, instance: &Instance) -> Vec<Notice> {
     let group = instance.group();
     let tally = service.tally();
     let rank = |name: &GroupName| rank(service, &tally, name);
     let Some(first) = tally.keys().filter_map(rank).min() else {
         let (name, id) = (service.name(), instance.id());
-        return vec![format!(
-            "no instance of {name} is ready: all its calls fail; \
-             `trimtab instance undrain {name} {id}` ends a drain"
-        )];
+        let text = format!("no instance of {name} is ready: all its calls fail");
+        let undrain = NextStep::new("To end a drain", Verb::Undrain);
+        return vec![Notice::new(text, undrain.service(name).target(id))];
     };
     let weight = service.weight(group);
     if weight == 0 || rank(group) == Some(first) {
@@ -133,5 +133,5 @@ fn warn(service: &Service, instance: &Instance) -> Vec<String> {
         "group {group} has weight {}% and no ready instance: its calls go to {}",
         percent(weight),
         carrying.join(", ")
-    )]
+    ).into()]
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
 
+use crate::model::notice::Verb;
 use crate::apply::expire_leases::announce_once;
 use crate::apply::reported_routes::{recover, takes_effect};
 use crate::guards::room::{check_room, room_for_group};
@@ -291,6 +292,7 @@ impl Registry {
                     ),
                     bound: INSTANCES_PER_ADDRESS_MAX as u64,
                     remedy: "register each process once, with its own address".to_owned(),
+verb: None,
                 });
             }
         }
@@ -304,8 +306,8 @@ impl Registry {
         Err(Rejection::Full {
             what: "the number of services".to_owned(),
             bound: SERVICES_MAX as u64,
-            remedy: "forget services that are not used any more: `trimtab forget --unused 30d`"
-                .to_owned(),
+            remedy: "forget services that are not used any more".to_owned(),
+verb: Some(Verb::ForgetUnused),
         })
     }
 }

@@ -1,5 +1,6 @@
 //! Revokes identities and removes their instances, or restores the identities.
 
+use crate::model::notice::Verb;
 use crate::model::cluster_changes::ClusterChange;
 use crate::model::command::{Change, Revoke};
 use crate::model::event::{Event, InstanceChangeKind};
@@ -115,8 +116,8 @@ impl Registry {
                 what: "the number of revoked identities".to_owned(),
                 bound: REVOKED_MAX as u64,
                 remedy:
-                    "restore those whose certificates have expired, with `trimtab auth restore`"
-                        .to_owned(),
+                    "restore those whose certificates have expired".to_owned(),
+verb: Some(Verb::RestoreIdentity),
             });
         }
         Ok(replaced

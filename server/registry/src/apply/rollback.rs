@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use self::weights::without;
 use self::whole_route::{at_revision, before_last_change};
+use crate::model::notice::{NextStep, Notice, Verb};
 use crate::apply::shift::{Planned, unknown_group};
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{RollbackTarget, Undo};
@@ -30,7 +31,7 @@ struct Earlier {
     /// The change that first created the route. `None` if the weights are new.
     origin: Option<Revision>,
     /// Warnings for the operator.
-    warnings: Vec<String>,
+    warnings: Vec<Notice>,
 }
 
 impl Registry {
@@ -68,7 +69,7 @@ pub(crate) fn plan(
         let weights = route.weights.iter();
         let shortages =
             weights.filter_map(|(group, weight)| guard.shortage(group, weight, min_ready, false));
-        let told = shortages.map(|shortage| shortage.to_string());
+        let told = shortages.map(|shortage| Notice::from(shortage.to_string()));
         told.collect::<Vec<_>>()
     };
     let (mut rolled_back, mut named) = (Vec::new(), None);
@@ -102,12 +103,13 @@ pub(crate) fn plan(
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
     if takes_calls(&route, &tallies) && check_ready(service, current, &route).is_err() {
-        earlier.warnings.push(format!(
+        let text = format!(
             "the instances of {} are suspect. If they are down, calls fail or go to other groups, also \
-             dark ones. Check `trimtab status {}`",
+             dark ones",
             list(groups(&route).iter()),
-            service.name()
-        ));
+        );
+        let status = NextStep::new("To check that", Verb::Status).service(service.name());
+        earlier.warnings.push(Notice::new(text, status));
     }
     let stays = |name: &GroupName| Some(name) != named && !rolled_back.contains(name);
     let route = Arc::new(route.keep_rules(stays));
@@ -150,7 +152,7 @@ fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Ear
     Earlier {
         route: Arc::new(current.clone()),
         origin: service.origin(),
-        warnings: Vec::from_iter((!groups.is_empty()).then_some(warning)),
+        warnings: Vec::from_iter((!groups.is_empty()).then(|| warning.into())),
     }
 }
 
@@ -172,9 +174,8 @@ fn check_no_newer_rule(
         return Ok(());
     };
     let name = service.name();
-    let mut choices = vec![format!(
-        "`trimtab rollback {name} {group}` (removes its rules)"
-    )];
+    let purpose = format!("To remove the rules of {group}");
+    let mut choices = vec![NextStep::new(purpose, Verb::Rollback).service(name).target(group)];
     choices.extend(rollbacks(service, current, false));
     let why = NoWayBack::NewerRule {
         service: name.clone(),
@@ -184,7 +185,7 @@ fn check_no_newer_rule(
 }
 
 /// The warning that the group to take back has no traffic, and since when.
-fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>) -> Option<String> {
+fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>) -> Option<Notice> {
     let last = service.last_raise.as_ref();
     let (groups, by) = match group {
         None => {
@@ -209,7 +210,7 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
     let name = service.name();
     let state = group.and_then(|group| service.group_state(group));
     // After a repeated command, the other groups are the good releases.
-    let others = match state {
+    let mut next_steps = match state {
         Some(GroupState::RolledBack) => Vec::new(),
         _ => rollbacks(service, current, false),
     };
@@ -217,15 +218,15 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
         Some(GroupState::Standby) => ", and it stays a standby group",
         _ => "",
     };
-    let others = if others.is_empty() {
-        format!("`trimtab history {name}` lists the earlier routes")
-    } else {
-        format!("to take back another group: {}", others.join(", "))
-    };
-    Some(format!(
-        "nothing to change: no calls of {name} go to {groups}{since}{stays}. The route is {}; {others}",
+    if next_steps.is_empty() {
+        next_steps.push(NextStep::new("To list the earlier routes", Verb::History).service(name));
+    }
+
+    let text = format!(
+        "nothing to change: no calls of {name} go to {groups}{since}{stays}. The route is {}",
         shares(&current.weights)
-    ))
+    );
+    Some(Notice { text, next_steps })
 }
 
 /// The route in which a group, or the groups of the last raise, have no weight.
@@ -273,7 +274,7 @@ fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection 
 
 /// The commands that give all calls to a ready group. A group that has weight or was taken back may
 /// be the bad release, so it is left out.
-fn switches(service: &Service, current: &Route) -> Vec<String> {
+fn switches(service: &Service, current: &Route) -> Vec<NextStep> {
     let tallies = service.tally();
     let is_choice = |group: &&Group| {
         !group.retiring
@@ -285,23 +286,26 @@ fn switches(service: &Service, current: &Route) -> Vec<String> {
                 .get(&group.name)
                 .is_some_and(|tally| tally.ready > 0)
     };
-    let switch = |group: &Group| format!("`trimtab switch {} {}`", service.name(), group.name);
+    let switch = |group: &Group| {
+        NextStep::new(format!("To give {} all calls", group.name), Verb::Switch)
+            .service(service.name())
+            .target(&group.name)
+    };
     let choices = service.groups().filter(is_choice).map(switch);
     choices.take(CHOICES_MAX).collect()
 }
 
 /// The commands that take one group back, each with the resulting weights. With `may_force`, also
 /// those that give a newer release more calls.
-fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<String> {
+fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextStep> {
     let tallies = service.tally();
     let rollback = |name: &GroupName| {
         let raise = service.group(name)?.raise.as_deref();
         let plan = |force| without(service, current, raise, &[name], force).ok();
         let route = plan(may_force)?.route;
-        let flag = if plan(false).is_some() {
-            ""
-        } else {
-            " --force"
+        let verb = match plan(false) {
+            Some(_) => Verb::Rollback,
+            None => Verb::ForceRollback,
         };
         let weights = shares(&route.weights);
         let mut groups = route
@@ -313,11 +317,9 @@ fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<String>
         } else {
             ""
         };
-        let command = format!(
-            "`trimtab rollback {} {name}{flag}` ({weights}{note})",
-            service.name()
-        );
-        takes_calls(&route, &tallies).then_some(command)
+        let purpose = format!("To take {name} back ({weights}{note})");
+        let step = NextStep::new(purpose, verb).service(service.name()).target(name);
+        takes_calls(&route, &tallies).then_some(step)
     };
     let weighted = current.weights.iter().map(|(name, _)| name);
     weighted.filter_map(rollback).take(CHOICES_MAX).collect()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::model::notice::Notice;
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{Change, ServiceShift, Share, Target};
 use crate::model::group::Tally;
@@ -24,7 +25,7 @@ pub(crate) struct Planned {
     /// The groups that the change takes back.
     pub(crate) rolled_back: Vec<GroupName>,
     /// Warnings for the operator.
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Notice>,
 }
 
 /// Plans a shift of a service.
@@ -66,7 +67,7 @@ pub(crate) fn plan(
     Ok(Planned {
         new: decides.then_some(new),
         rolled_back: Vec::new(),
-        warnings,
+        warnings: warnings.into_iter().map(Notice::from).collect(),
     })
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::model::notice::Notice;
 use crate::apply::routing::expect;
 use crate::apply::shift::unknown_group;
 use crate::model::answered_request::{AnsweredRequest, Asked};
@@ -33,7 +34,7 @@ impl Registry {
                 revision: earlier.revision,
                 instances: group.map_or(0, |_| told_to_stop(service, &asked.group)),
                 warnings: (service.replaced_since(earlier).into_iter())
-                    .chain(group.and_then(|_| left_to_sources(service, &asked.group)))
+                    .chain(group.and_then(|_| left_to_sources(service, &asked.group)).map(Notice::from))
                     .collect(),
             })
         };
@@ -62,7 +63,7 @@ impl Registry {
         let torn_down = |revision| Outcome::TornDown {
             revision,
             instances,
-            warnings: warnings.collect(),
+            warnings: warnings.map(Notice::from).collect(),
         };
         if group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms {
             return Ok(Done::without_events(torn_down(service.revision())));

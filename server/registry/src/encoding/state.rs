@@ -9,6 +9,7 @@ use super::{
     DecodeError, Field, Message, Wire, decode, encode, enumeration, message, required_message,
     scalar, unknown,
 };
+use crate::model::notice::{NextStep, Notice, Verb};
 use crate::encoding::snapshot::Snapshot;
 use crate::encoding::stored_service::{StoredInstance, StoredService};
 use crate::model::answered_request::{AnsweredRequest, Asked};
@@ -218,7 +219,7 @@ message!(AnsweredRequest {
     3 author: Option<Wire<Author>> = [message, optional],
     4 asked: Option<Wire<Asked>> = [message, optional],
     5 services: u32 = [uint32],
-    6 warnings: Vec<String> = [string, repeated],
+    6 warnings: Vec<Wire<Notice>> = [message, repeated],
     7 refusal: Option<Wire<Refusal>> = [message, optional],
 });
 
@@ -226,6 +227,49 @@ message!(Refusal {
     1 kind: u32 = [uint32],
     2 reason: String = [string],
     3 overrides: Vec<String> = [string, repeated],
+    4 next_steps: Vec<Wire<NextStep>> = [message, repeated],
+});
+
+message!(Notice {
+    1 text: String = [string],
+    2 next_steps: Vec<Wire<NextStep>> = [message, repeated],
+});
+
+message!(NextStep {
+    1 purpose: String = [string],
+    2 verb: u32 = [uint32],
+    3 service: String = [string],
+    4 target: String = [string],
+});
+
+enumeration!(Verb {
+    0 Status,
+    1 ListServices,
+    2 ListInstances,
+    3 History,
+    4 Canary,
+    5 Shift,
+    6 Switch,
+    7 RetrySwitch,
+    8 Rollback,
+    9 ForceRollback,
+    10 Teardown,
+    11 ForgetUnused,
+    12 Drain,
+    13 Undrain,
+    14 ListRollouts,
+    15 RolloutStatus,
+    16 StartRollout,
+    17 RetryRollout,
+    18 AwaitRollout,
+    19 Promote,
+    20 PromoteAll,
+    21 Abort,
+    22 ListSources,
+    23 AllowSource,
+    24 DenySource,
+    25 RestoreIdentity,
+    26 ClusterStatus,
 });
 
 enumeration!(RefusalKind {

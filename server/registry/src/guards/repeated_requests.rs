@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use crate::model::notice::Notice;
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::cluster_changes::ClusterRequest;
 use crate::model::command::Change;
@@ -199,12 +200,12 @@ impl Service {
     }
 
     /// The warning that a later request undid or replaced an answered request.
-    pub(crate) fn replaced_since(&self, earlier: &AnsweredRequest) -> Option<String> {
+    pub(crate) fn replaced_since(&self, earlier: &AnsweredRequest) -> Option<Notice> {
         let newer = self.newer(earlier.revision, &earlier.asked).next()?;
         let (revision, now) = (earlier.revision, self.describe(&earlier.asked));
         Some(format!(
             "this request was answered at revision {revision} and changes nothing now: since then {newer}; {now}"
-        ))
+        ).into())
     }
 
     /// Describes the current state of the route or instance that a request is about.

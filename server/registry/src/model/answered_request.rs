@@ -1,5 +1,6 @@
 //! An operator's request that a service remembers, with its answer.
 
+use crate::model::notice::Notice;
 use crate::model::command::{Adjustment, Share, Target, Undo};
 use crate::model::instance::Capacity;
 use crate::model::name::{GroupName, InstanceId};
@@ -35,7 +36,7 @@ pub(crate) struct AnsweredRequest {
     /// The number of services in the request.
     pub(crate) services: u32,
     /// The warnings in the answer.
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Notice>,
     /// The refusal, if the request was refused.
     pub(crate) refusal: Option<Refusal>,
 }

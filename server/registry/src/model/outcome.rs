@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::model::notice::Notice;
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
 use crate::model::instance::{Instance, LeaseKey};
@@ -57,7 +58,7 @@ pub enum Outcome {
         /// The number of instances that must stop.
         instances: u32,
         /// Warnings for the operator.
-        warnings: Vec<String>,
+        warnings: Vec<Notice>,
     },
     /// The outcome of `AdjustInstance`.
     Adjusted {
@@ -66,7 +67,7 @@ pub enum Outcome {
         /// The instance after the change, if it is registered.
         instance: Option<Arc<Instance>>,
         /// Warnings for the operator.
-        warnings: Vec<String>,
+        warnings: Vec<Notice>,
     },
     /// The outcome of `Forget`.
     Forgotten {
@@ -113,7 +114,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// The warnings of a change of routes.
-    pub(crate) fn warnings(&self) -> &[String] {
+    pub(crate) fn warnings(&self) -> &[Notice] {
         match self {
             Self::Shifted(routed) | Self::RolledBack(routed) | Self::Rollout { routed, .. } => {
                 &routed.warnings
@@ -145,7 +146,7 @@ pub struct Routed {
     /// The changes of the routes that changed, in the order of the request.
     pub changes: Vec<Arc<RouteChange>>,
     /// Warnings for the operator.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Notice>,
     /// Whether this command changed the routes.
     pub effect: Effect,
 }

@@ -1,6 +1,7 @@
 //! Rejections: why a command changed nothing, and what the user can do about
 //! it.
 
+mod next_steps;
 mod rollout;
 mod too_few_ready;
 
@@ -8,6 +9,7 @@ use std::fmt;
 
 use thiserror::Error;
 
+use crate::model::notice::{NextStep, Verb};
 use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::revision::Revision;
 use crate::model::source::{SourceName, SourceNamespace};
@@ -66,7 +68,7 @@ pub enum Rejection {
 
     /// A canary needs another group that takes the rest.
     #[error(
-        "group {group} cannot share the calls of service {service}: no other group with weight {}. To give {group} all calls, use `trimtab switch`",
+        "group {group} cannot share the calls of service {service}: no other group with weight {}",
         if *.ready_matters { "has a ready instance" } else { "exists" }
     )]
     NothingToShareWith {
@@ -81,8 +83,7 @@ pub enum Rejection {
     /// The group is being torn down. It accepts no instances and no weight.
     #[error(
         "group {group} of service {service} is being torn down: \
-         use another group, or wait until its instances are gone. \
-         A group of Pods can return by `trimtab switch` with --retry"
+         use another group, or wait until its instances are gone"
     )]
     GroupRetiring {
         /// The service.
@@ -94,7 +95,7 @@ pub enum Rejection {
     /// The group has the instances of another region.
     #[error(
         "group {0} has the instances of another region. It gets calls only when no local instance \
-         is ready, and only its link can change it. To remove it, use `trimtab source deny`"
+         is ready, and only its link can change it"
     )]
     GroupRemote(GroupName),
 
@@ -140,18 +141,18 @@ pub enum Rejection {
 
     /// The rollback has no route to restore, or it is not certain which route
     /// is the right one.
-    #[error("{why}. Nothing was changed{}", choose(.choices))]
+    #[error("{why}. Nothing was changed")]
     NoWayBack {
         /// Why no route is restored.
         why: NoWayBack,
-        /// Commands that an operator may use instead.
-        choices: Vec<String>,
+        /// What an operator may do instead.
+        choices: Vec<NextStep>,
     },
 
     /// The requested revision is not in the history.
     #[error(
         "revision {revision} is not in the history of service {service}, \
-         which holds {}: `trimtab history {service}` lists them",
+         which holds {}",
         describe_span(*.oldest, *.newest)
     )]
     NotInHistory {
@@ -167,7 +168,7 @@ pub enum Rejection {
 
     /// A group of the route to restore is gone.
     #[error(
-        "cannot restore the route of revision {revision} of service {service}: its group {group} {}. Choose groups that exist with `trimtab shift`",
+        "cannot restore the route of revision {revision} of service {service}: its group {group} {}",
         .how
     )]
     GroupGone {
@@ -238,11 +239,13 @@ pub enum Rejection {
         bound: u64,
         /// What the user can do.
         remedy: String,
+        /// The action for that, if there is one.
+        verb: Option<Verb>,
     },
 
     /// A service to forget has instances, or had some since the request started.
     #[error(
-        "service {service} has {instances} instances. Only a service without instances can be forgotten. To end it, use `trimtab teardown`"
+        "service {service} has {instances} instances. Only a service without instances can be forgotten"
     )]
     InUse {
         /// The service.
@@ -254,7 +257,7 @@ pub enum Rejection {
     /// The service belongs to other namespaces, or existed before.
     #[error(
         "service {service} does not accept instances of {from}. They would get a share of all its calls, \
-         so another environment needs its own registry. If they are the same service, an operator can run: trimtab source allow {service} {from}"
+         so another environment needs its own registry"
     )]
     NamespaceNotAllowed {
         /// The service.
@@ -289,7 +292,7 @@ pub enum Rejection {
     /// Some replicas run a release that does not know the command.
     #[error(
         "this needs cluster version {needed}, and the cluster has version {current}: run the same \
-         release on all replicas first; `trimtab cluster status` shows their releases"
+         release on all replicas first"
     )]
     ClusterVersion {
         /// The lowest version in which the command may be used.
@@ -329,6 +332,8 @@ pub struct Refusal {
     pub reason: String,
     /// See [`Rejection::overrides`].
     pub overrides: Vec<String>,
+    /// See [`Rejection::next_steps`].
+    pub next_steps: Vec<NextStep>,
 }
 
 impl Rejection {
@@ -396,6 +401,7 @@ impl From<&Rejection> for Refusal {
         Self {
             kind: rejection.kind(),
             reason: rejection.to_string(),
+            next_steps: rejection.next_steps(),
             overrides: rejection
                 .overrides()
                 .into_iter()
@@ -446,8 +452,7 @@ pub enum NoWayBack {
     },
     /// All groups of the earlier route are gone or rolled back, and no standby group runs.
     #[error(
-        "the earlier route of service {service} used {}, which was rolled back or torn down since. To use a release again, \
-         start its instances, then: trimtab switch {service} GROUP",
+        "the earlier route of service {service} used {}, which was rolled back or torn down since",
         list(.groups)
     )]
     GroupsGone {
@@ -458,8 +463,7 @@ pub enum NoWayBack {
     },
     /// Only a newer release is left to take the calls. It may be the bad one.
     #[error(
-        "{group} is a newer release of service {service}, and this would give it {}% of the calls. \
-         If {group} is the bad one, use `trimtab rollback {service} {group}`",
+        "{group} is a newer release of service {service}, and this would give it {}% of the calls",
         percent(*.weight)
     )]
     NewerRelease {
@@ -487,7 +491,7 @@ pub enum NoWayBack {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Missing {
     /// No such service.
-    #[error("service {0} is not registered; `trimtab services` lists those that are")]
+    #[error("service {0} is not registered")]
     Service(ServiceName),
     /// The service has instances, but no route yet.
     #[error(
@@ -495,7 +499,7 @@ pub enum Missing {
     )]
     Route(ServiceName),
     /// No such source.
-    #[error("source {0} is not known; `trimtab source list` lists those that are")]
+    #[error("source {0} is not known")]
     Source(SourceName),
     /// No such group.
     #[error("service {service} has no group {group}; it has {}", list(.known))]
@@ -508,7 +512,7 @@ pub enum Missing {
         known: Vec<GroupName>,
     },
     /// No such instance.
-    #[error("service {service} has no instance {instance}; `trimtab resolve {service}` lists them")]
+    #[error("service {service} has no instance {instance}")]
     Instance {
         /// The service.
         service: ServiceName,
@@ -557,14 +561,6 @@ pub fn percent(basis_points: u32) -> String {
     let (whole, rest) = (basis_points / 100, basis_points % 100);
     let text = format!("{whole}.{rest:02}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-fn choose(commands: &[String]) -> String {
-    match commands {
-        [] => String::new(),
-        [only] => format!(". You can use {only}"),
-        several => format!(". Choose: {}", several.join(", ")),
-    }
 }
 
 fn list(groups: &[GroupName]) -> String {

@@ -51,7 +51,7 @@ fn old_attempt_of_a_switch_that_changed_nothing_changes_nothing_later() {
     assert_eq!(late.effect, Effect::Unchanged);
     assert_eq!(world.weights("s"), "v1=10000");
     let said = "since then ops asked for a switch to v1 at revision 5; the weights now are v1 100%";
-    assert!(late.warnings[0].contains(said), "{:?}", late.warnings);
+    assert!(late.warnings[0].text.contains(said), "{:?}", late.warnings);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn old_drain_does_not_win_over_a_later_undrain() {
         panic!("a repeated request must get the first answer");
     };
     assert!(
-        warnings[0].contains("an undrain of instance v1-0"),
+        warnings[0].text.contains("an undrain of instance v1-0"),
         "{warnings:?}"
     );
     let said = superseded(&world.refused(&lost));
@@ -215,7 +215,7 @@ fn two_rollbacks_at_the_same_time_go_back_once() {
     let twin = world.routed(&second).unwrap();
     assert_eq!(twin.effect, Effect::Unchanged);
     let said = "nothing to change: no calls of s go to v3 since a rollback by ops at revision 6";
-    assert!(twin.warnings[0].starts_with(said), "{:?}", twin.warnings);
+    assert!(twin.warnings[0].text.starts_with(said), "{:?}", twin.warnings);
     assert_eq!(world.weights("s"), "v2=10000");
     // Every attempt of a request gets the same answer.
     assert_eq!(world.routed(&second).unwrap(), twin);

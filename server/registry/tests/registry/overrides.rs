@@ -10,7 +10,7 @@ use crate::world::*;
 
 fn warnings(outcome: Result<Outcome, Rejection>) -> Vec<String> {
     match outcome {
-        Ok(Outcome::Adjusted { warnings, .. }) => warnings,
+        Ok(Outcome::Adjusted { warnings, .. }) => warnings.chunks(1).map(describe_notices).collect(),
         other => panic!("{other:?}"),
     }
 }
@@ -74,8 +74,7 @@ fn draining_the_last_ready_instance_takes_force() {
     };
     let change = forced();
     let said = warnings(world.ask(&Command::AdjustInstance(AdjustInstance { change, ..asked })));
-    let outage = "no instance of s is ready: all its calls fail; \
-                  `trimtab instance undrain s v2-0` ends a drain";
+    let outage = "no instance of s is ready: all its calls fail\nTo end a drain: Undrain s v2-0";
     assert_eq!(said, [outage]);
 }
 

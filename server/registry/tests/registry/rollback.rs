@@ -17,7 +17,7 @@ fn group_of(name: &str) -> Undo {
 /// The reason why a rollback is refused, and the commands that the registry suggests.
 fn no_way_back(rejection: Rejection) -> (NoWayBack, Vec<String>) {
     match rejection {
-        Rejection::NoWayBack { why, choices } => (why, choices),
+        Rejection::NoWayBack { why, choices } => (why, choices.iter().map(describe_step).collect()),
         other => panic!("{other}"),
     }
 }
@@ -38,7 +38,7 @@ fn unchanged(world: &mut World, undo: Undo) -> String {
     let routed = world.routed(&rollback("s", undo)).unwrap();
     assert_eq!(routed.effect, Effect::Unchanged);
     assert_eq!(world.weights("s"), before);
-    routed.warnings.join("\n")
+    describe_notices(&routed.warnings)
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn repeated_rollback_of_a_group_does_not_advise_a_rollback_of_the_good_release()
     world.routed(&rollback("s", group_of("v2"))).unwrap();
     let said = unchanged(&mut world, group_of("v2"));
     assert!(said.contains("no calls of s go to v2"), "{said}");
-    assert!(!said.contains("trimtab rollback"), "{said}");
+    assert!(!said.contains(": Rollback"), "{said}");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn later_changes_do_not_push_out_what_a_rollback_needs() {
         said.contains(&format!("by ops at revision {revision}")),
         "{said}"
     );
-    let next = "to take back another group: `trimtab rollback s v1` (v0 100%)";
+    let next = "To take v1 back (v0 100%): Rollback s v1";
     assert!(said.contains(next), "{said}");
     world.routed(&rollback("s", group_of("v1"))).unwrap();
     assert_eq!(world.weights("s"), "v0=10000");
@@ -110,7 +110,7 @@ fn return_to_an_older_release_is_not_undone() {
     assert!(matches!(why, NoWayBack::Returned { .. }), "{why}");
     assert_eq!(
         choices,
-        ["`trimtab rollback s v1 --force` (v2 100%, taken back before)"]
+        ["To take v1 back (v2 100%, taken back before): ForceRollback s v1"]
     );
 
     // While both groups have weight, it is not clear which release is bad.
@@ -121,8 +121,8 @@ fn return_to_an_older_release_is_not_undone() {
     assert_eq!(
         choices,
         [
-            "`trimtab rollback s v1 --force` (v2 100%)",
-            "`trimtab rollback s v2` (v1 100%)"
+            "To take v1 back (v2 100%): ForceRollback s v1",
+            "To take v2 back (v1 100%): Rollback s v2"
         ]
     );
 }
@@ -185,7 +185,7 @@ fn groups_that_are_gone_leave_their_share_to_the_others() {
     let routed = world.rollback().unwrap();
     assert_eq!(world.weights("s"), "v2=4000 v3=6000");
     let said = "group v1 had 50% and is gone: the other groups get its share";
-    assert_eq!(routed.warnings, [said]);
+    assert_eq!(describe_notices(&routed.warnings), said);
 
     world.retry(switch("v4")).unwrap();
     world.ask(&teardown("s", "v2", change())).unwrap();
@@ -210,11 +210,11 @@ fn route_without_a_ready_instance_is_restored_by_force_alone() {
     ] {
         let (why, choices) = no_way_back(world.refused(&rollback("s", undo)));
         assert!(matches!(why, NoWayBack::NoneReady { .. }), "{why}");
-        assert_eq!(choices, ["`trimtab switch s v3`"]);
+        assert_eq!(choices, ["To give v3 all calls: Switch s v3"]);
     }
     let routed = world.routed(&rollback_all(&["s"], Undo::Group(None), forced()));
     let warnings = routed.unwrap().warnings;
-    assert!(warnings[0].contains("0 of its 0 instances"), "{warnings:?}");
+    assert!(warnings[0].text.contains("0 of its 0 instances"), "{warnings:?}");
     assert_eq!(world.weights("s"), "v1=10000");
     // The route is already restored. The warning remains, because no instance is ready.
     let said = unchanged(&mut world, Undo::Group(None));
@@ -226,7 +226,7 @@ fn first_release_cannot_be_taken_back() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     for undo in [Undo::Group(None), Undo::LastChange, group_of("v1")] {
         let (_, choices) = no_way_back(world.refused(&rollback("s", undo)));
-        assert_eq!(choices, ["`trimtab switch s v2`"]);
+        assert_eq!(choices, ["To give v2 all calls: Switch s v2"]);
     }
     let unknown = world.refused(&rollback("s", group_of("v9")));
     assert_eq!(
@@ -290,8 +290,7 @@ fn an_unknown_revision_is_refused() {
     let rejection = world.refused(&rollback("s", Undo::Since(Revision(2))));
     assert_eq!(
         rejection.to_string(),
-        "revision 2 is not in the history of service s, which holds changes from 1 to 3: \
-         `trimtab history s` lists them"
+        "revision 2 is not in the history of service s, which holds changes from 1 to 3"
     );
 }
 

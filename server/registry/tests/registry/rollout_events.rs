@@ -109,7 +109,7 @@ fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
     let Ok(Outcome::Rollout { routed, .. }) = world.ask(&abort_v2()) else {
         panic!("the abort was refused");
     };
-    let warnings = routed.warnings.join("\n");
+    let warnings = describe_notices(&routed.warnings);
     assert!(warnings.contains("stays a standby group"), "{warnings}");
     assert_eq!(world.groups("s"), "v1:STANDBY v2:STANDBY v3:ACTIVE");
     assert_eq!(world.groups("t"), "v1:ACTIVE v2:ROLLED_BACK");
@@ -119,7 +119,7 @@ fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
 fn rollback_of_the_last_step_takes_the_rollout_over() {
     let mut world = World::rolling_out();
     world.moved(Move::Advance);
-    let warnings = world.step_back().unwrap().warnings.join("\n");
+    let warnings = describe_notices(&world.step_back().unwrap().warnings);
     assert!(warnings.contains("is not judged any more"), "{warnings}");
     assert_eq!(world.stage(), "taken over: v1=9900 v2=100");
     world.ask(&abort_v2()).unwrap();
@@ -180,7 +180,7 @@ fn services_of_one_rollout_move_and_roll_back_together() {
 fn rollback_of_one_service_wins_although_another_has_no_way_back() {
     let mut world = two_services();
     world.remove("t", &["t-a"]);
-    let warnings = world.rollback().unwrap().warnings.join("\n");
+    let warnings = describe_notices(&world.rollback().unwrap().warnings);
     assert!(
         warnings.contains("v2 of service t keeps 1% of the calls"),
         "{warnings}"
@@ -238,8 +238,8 @@ fn rollback_that_names_the_control_gives_the_canary_no_calls_without_force() {
 fn rollback_of_one_service_after_the_end_names_the_others() {
     let mut world = two_services();
     world.ask(&steer(Action::PromoteAll)).unwrap();
-    let warnings = world.rollback().unwrap().warnings.join("\n");
-    assert!(warnings.contains("trimtab rollback t v2"), "{warnings}");
+    let warnings = describe_notices(&world.rollback().unwrap().warnings);
+    assert!(warnings.contains("Rollback t v2"), "{warnings}");
     world.ask(&abort_v2()).unwrap();
     assert_eq!(world.weights("t"), "v1=10000");
     assert_eq!(world.rollout().share(), 10_000, "the share that it reached");

@@ -140,7 +140,7 @@ fn new_rule_needs_a_ready_instance_and_an_old_one_keeps_its_group() {
     let refused = world.refused(&set_rules("s", &["v3"], change()));
     assert_eq!(refused.kind(), RefusalKind::NotReady);
     let routed = world.routed(&set_rules("s", &["v3"], forced())).unwrap();
-    assert!(routed.warnings[0].contains("no ready instance"));
+    assert!(routed.warnings[0].text.contains("no ready instance"));
 }
 
 #[test]
@@ -168,8 +168,9 @@ fn rollback_without_a_group_does_not_take_back_the_release_before_a_tested_one()
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     world.shift(switch("v2")).unwrap();
     world.ask(&set_rules("s", &["v3"], change())).unwrap();
-    let refused = world.refused(&rollback("s", Undo::Group(None))).to_string();
-    for command in ["trimtab rollback s v3", "trimtab rollback s v2"] {
+    let refused = world.refused(&rollback("s", Undo::Group(None)));
+    let refused = describe_notices(&[(&refused).into()]);
+    for command in ["Rollback s v3", "Rollback s v2"] {
         assert!(refused.contains(command), "{refused}");
     }
 }
@@ -184,7 +185,7 @@ fn restored_route_has_no_rule_to_a_group_that_was_rolled_back_or_torn_down() {
         assert_eq!(world.rules(), "v3");
         assert!(world.route_revision("s") > with_both);
         let routed = world.routed(&rollback("s", Undo::Since(with_both)));
-        assert!(routed.unwrap().warnings[0].contains("does not return"));
+        assert!(routed.unwrap().warnings[0].text.contains("does not return"));
         assert_eq!(world.rules(), "v3");
         // The next change that can be undone is the rule to v3.
         world.step_back().unwrap();

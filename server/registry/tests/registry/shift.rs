@@ -63,7 +63,7 @@ fn a_canary_leaves_the_others_their_proportions() {
     let routed = world.shift(canary("v3", 9_999)).unwrap();
     assert_eq!(world.weights("s"), "v1=1 v3=9999");
     assert!(
-        routed.warnings[0].contains("group v2"),
+        routed.warnings[0].text.contains("group v2"),
         "{:?}",
         routed.warnings
     );
@@ -234,7 +234,7 @@ fn force_overrules_the_guard_and_says_so() {
     let routed = world.routed(&command).unwrap();
     assert_eq!(world.weights("s"), "v2=10000");
     assert!(
-        routed.warnings[0].contains("needs capacity 500"),
+        routed.warnings[0].text.contains("needs capacity 500"),
         "{:?}",
         routed.warnings
     );
@@ -254,7 +254,7 @@ fn a_share_that_stays_on_nothing_ready_is_a_warning() {
         .shift(weights(&[("v1", 5_000), ("v2", 4_000), ("v3", 1_000)]))
         .unwrap();
     assert_eq!(routed.warnings.len(), 1);
-    assert!(routed.warnings[0].starts_with("group v1 of service s is not ready for 50%"));
+    assert!(routed.warnings[0].text.starts_with("group v1 of service s is not ready for 50%"));
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn unknown_services_and_groups_are_named() {
     let rejection = world.refused(&shift(vec![to("other", switch("v1"))], change()));
     assert_eq!(
         rejection.to_string(),
-        "service other is not registered; `trimtab services` lists those that are"
+        "service other is not registered"
     );
     for target in [
         switch("v9"),

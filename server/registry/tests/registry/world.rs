@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use trimtab_registry::notice::{NextStep, Notice};
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Forget, Register,
     RegisterBatch, Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, Target,
@@ -436,4 +437,19 @@ pub(crate) fn show(weights: &Weights) -> String {
         .map(|(name, weight)| format!("{name}={weight}"))
         .collect();
     shown.join(" ")
+}
+
+/// Such as "To go back: Abort s v2".
+pub(crate) fn describe_step(step: &NextStep) -> String {
+    format!("{}: {:?} {} {}", step.purpose, step.verb, step.service, step.target)
+}
+
+/// The texts and the next steps of some notices, one in each line.
+pub(crate) fn describe_notices(notices: &[Notice]) -> String {
+    let mut lines = Vec::new();
+    for notice in notices {
+        lines.push(notice.text.clone());
+        lines.extend(notice.next_steps.iter().map(describe_step));
+    }
+    lines.join("\n")
 }

@@ -25,7 +25,6 @@ const ASSETS: &[(&str, &str)] = assets![
     "api.js",
     "change.js",
     "cluster.js",
-    "commands.js",
     "dialog.js",
     "dom.js",
     "format.js",

@@ -18,6 +18,7 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 
+use crate::advice;
 use crate::cluster::Cluster;
 use crate::convert;
 use crate::errors::{from_invalid, from_rejection, unexpected_outcome};
@@ -134,7 +135,7 @@ impl SourceWriter {
             };
             result.revision = revision.0;
             let rejections = rejections.iter();
-            (result.refused).extend(rejections.map(|(id, reason)| refused(id.as_str(), reason)));
+            (result.refused).extend(rejections.map(|(id, reason)| refused(id.as_str(), &advice::text(&reason.into()))));
         }
         Ok(result)
     }

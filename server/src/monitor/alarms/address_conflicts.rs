@@ -1,9 +1,10 @@
 //! Alarms for addresses that several processes have registered (pure).
 
+use trimtab_registry::notice::Verb;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
 
-use super::{alarm, command};
+use super::{action, alarm, command};
 
 /// Maximum number of conflicts described for a service.
 const DESCRIBED_MAX: usize = 3;
@@ -36,7 +37,7 @@ fn of_conflict(conflict: &AddressConflict) -> Option<Alarm> {
     // Only a client on the host of the address proves that its process may be the one there.
     // Otherwise a service could make operators drain instances of others, by registering their
     // addresses.
-    let drain = command(format!("trimtab instance drain {service} {id}"));
+    let drain = action(Verb::Drain, service, id.as_str());
     let action = drain.filter(|_| correct.may_take_address());
     let or = if action.is_some() { ", or" } else { "" };
     Some(Alarm {
@@ -67,19 +68,19 @@ fn of_claim(claim: &UnprovenClaim) -> Alarm {
         let seconds = earlier.ttl().as_millis().div_ceil(1_000);
         (
             format!("{id} sends no keepalives. If its process has ended"),
-            format!("{drain} --for {seconds}s"),
+            command(format!("{drain} --for {seconds}s")),
         )
     } else {
         (
             format!(
                 "Check which process listens there, and stop the other one. Or drain it: `{drain}`, or"
             ),
-            format!("trimtab instance drain {later_service} {later_id}"),
+            action(Verb::Drain, later_service, later_id.as_str()),
         )
     };
     Alarm {
         advice,
-        action: command(drain),
+        action: drain,
         ..alarm(AlarmKind::InstanceConflict, message)
     }
 }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use trimtab_registry::notice::Verb;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::quoted;
 
-use super::{alarm, command, since};
+use super::{action, alarm, since};
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::kind;
 use crate::monitor::callers_behind::{Behind, behind_for};
@@ -98,7 +99,7 @@ pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Op
 fn without_names(service: &ServiceName, kind: AlarmKind, message: String) -> Alarm {
     Alarm {
         advice: "To see which".to_owned(),
-        action: command(format!("trimtab status {service}")),
+        action: action(Verb::Status, service, ""),
         ..alarm(kind, message)
     }
 }

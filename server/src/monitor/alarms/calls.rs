@@ -4,17 +4,17 @@
 
 use std::time::Duration;
 
+use trimtab_registry::notice::Verb;
 use trimtab_load::findings::{Finding, Kind, Raised, Subject};
 use trimtab_load::load::Load;
 use trimtab_load::rate::{may_be_chance, misses_share};
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::v1::alarm::Action;
-use trimtab_proto::v1::{Alarm, AlarmKind, InstanceRef};
+use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::view::ServiceView;
 
-use super::{alarm, group_ref};
+use super::{action, alarm};
 
 /// Smaller deviations of a share raise no alarm.
 const SHARE_TOLERANCE: f64 = 0.01;
@@ -30,13 +30,10 @@ pub(crate) fn of_finding(service: &ServiceName, finding: Finding) -> Alarm {
 
     if let Subject::Instance(_, id, _) = &finding.subject {
         raised.advice = "The other instances do better, so drain it".to_owned();
-        raised.action = Some(Action::Drain(InstanceRef {
-            service: service.to_string(),
-            instance_id: id.to_string(),
-        }));
+        raised.action = action(Verb::Drain, service, id.as_str());
     } else if let Some(suspect) = &finding.suspect {
         raised.advice = format!("If {suspect} is the cause");
-        raised.action = Some(Action::Rollback(group_ref(service, suspect)));
+        raised.action = action(Verb::Rollback, service, suspect.as_str());
     }
     raised
 }

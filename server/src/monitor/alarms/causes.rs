@@ -1,11 +1,11 @@
 //! Adds the likely cause to the alarms about failed calls (pure).
 
 use trimtab_load::causes::FailingDependencies;
-use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{AlarmKind, DescribeResponse};
+use trimtab_registry::notice::Verb;
 use trimtab_registry::state::Registry;
 
-use super::group_ref;
+use super::action;
 
 /// If the cause is a release, its rollback replaces the advice about the service itself,
 /// unless a change of that service is the better suspect.
@@ -44,10 +44,10 @@ pub(in crate::monitor) fn add(
         }
         if let Some(change) = suspect {
             alarm.advice = format!("To take {} {} back", cause.service, change.group);
-            alarm.action = Some(Action::Rollback(group_ref(&cause.service, &change.group)));
+            alarm.action = action(Verb::Rollback, &cause.service, change.group.as_str());
         } else if cause.change.is_some() || alarm.action.is_none() {
             alarm.advice = format!("To look at {}", cause.service);
-            alarm.action = super::command(format!("trimtab status {}", cause.service));
+            alarm.action = action(Verb::Status, &cause.service, "");
         }
     }
 }

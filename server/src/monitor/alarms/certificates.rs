@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use humantime::format_rfc3339_seconds;
-use trimtab_proto::v1::alarm::Action;
+use trimtab_proto::v1::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind, EndingCertificate, ReplicaStatus, Severity};
 use trimtab_tls::credentials::{self, CA_FILE};
 use trimtab_tls::{Role, RoleMapping};

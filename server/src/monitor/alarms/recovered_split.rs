@@ -1,11 +1,11 @@
 //! The alarm about a canary whose rollout may have been lost with the data of the registry (pure).
 
-use trimtab_proto::v1::alarm::Action;
+use trimtab_registry::notice::Verb;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::rejection::percent;
 use trimtab_registry::view::ServiceView;
 
-use super::{alarm, group_ref};
+use super::{action, alarm};
 
 pub(super) fn alarm_of(view: &ServiceView) -> Option<Alarm> {
     let (service, newest) = (&view.service, view.release_order.last()?);
@@ -20,7 +20,7 @@ pub(super) fn alarm_of(view: &ServiceView) -> Option<Alarm> {
             "Judge it with `trimtab rollout start {service} {newest}`, or confirm the weights with \
              `trimtab shift`. To take it back"
         ),
-        action: Some(Action::Rollback(group_ref(service, newest))),
+        action: action(Verb::Rollback, service, newest.as_str()),
         ..alarm(AlarmKind::RouteUnconfirmed, message)
     })
 }

@@ -1,43 +1,45 @@
 //! Removes the advice to roll back where the registry knows better (pure).
 
-use trimtab_proto::v1::alarm::Action;
-use trimtab_proto::v1::{Alarm, AlarmKind, CanaryAnalysis, GroupRef, SignalAnswer};
+use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, CanaryAnalysis, SignalAnswer};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::notice::Verb;
 
-use super::command;
+use super::action;
 use crate::monitor::stored_state::StoredState;
 
 /// Corrects the advice to roll back a failing group, if that group is not a new release, or if its
 /// rollout was told to accept the change.
-pub(super) fn correct(alarm: &mut Alarm, stored: &StoredState) {
-    let Some(Action::Rollback(GroupRef { service, group })) = alarm.action.clone() else {
+pub(super) fn correct(alarm: &mut Alarm, service: &ServiceName, stored: &StoredState) {
+    let Some(rollback) = alarm.action.take_if(|action| action.kind() == ActionKind::Rollback) else {
         return;
     };
+    let group = &rollback.target;
+
     let mut targets = stored.rollout.iter().flat_map(|rollout| &rollout.targets);
-    let as_control = targets.find(|target| target.controls.contains(&group));
-    (alarm.advice, alarm.action) = match as_control {
+    let as_control = targets.find(|target| target.controls.contains(group));
+    match as_control {
         Some(target) if stored.rollout_alarms.is_some() => {
             let canary = &target.canary;
             let role = format!("{group} is the control in the rollout of {canary}");
             if target.analysis.as_ref().is_some_and(is_only_control_worse) {
-                let line = format!("trimtab rollout promote {service} {canary} --all");
-                (
-                    format!("{role}. To give {canary} all calls now"),
-                    command(line),
-                )
+                alarm.advice = format!("{role}. To give {canary} all calls now");
+                alarm.action = action(Verb::PromoteAll, service, canary);
             } else {
-                let line = format!("trimtab rollout status {service}");
-                (format!("{role}. To compare the two"), command(line))
+                alarm.advice = format!("{role}. To compare the two");
+                alarm.action = action(Verb::RolloutStatus, service, "");
             }
         }
-        None if may_be_intended(alarm.kind(), &group, stored) => (
-            format!(
+        None if may_be_intended(alarm.kind(), group, stored) => {
+            alarm.advice = format!(
                 "The rollout of {group} has --ignore or --threshold for this. To see its verdict"
-            ),
-            command(format!("trimtab rollout status {service}")),
-        ),
-        None if stored.revocable.iter().any(|name| name.as_str() == group) => return,
-        _ => Default::default(),
-    };
+            );
+            alarm.action = action(Verb::RolloutStatus, service, "");
+        }
+        None if stored.revocable.iter().any(|name| name.as_str() == group) => {
+            alarm.action = Some(rollback);
+        }
+        _ => alarm.advice.clear(),
+    }
 }
 
 /// Whether the group is the canary of a live rollout whose plan changes a signal of this alarm.

@@ -1,12 +1,13 @@
 //! Alarms about a live rollout (pure).
 
+use trimtab_registry::notice::Verb;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Rollout, SAFE_SHARE_MAX, State};
 use trimtab_registry::service::Service;
 use trimtab_rollout::stored_checkpoint;
 
-use super::{alarm, command};
+use super::{action, alarm, command};
 use crate::convert;
 
 /// The time in which a job begins a check and reports its result, besides the check itself.
@@ -26,7 +27,7 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
             group: group.to_string(),
             since: Some(convert::timestamp(rollout.changed_at_ms)),
             advice: "To see its signals, and then promote or abort it".to_owned(),
-            action: command(format!("trimtab rollout status {name}")),
+            action: action(Verb::RolloutStatus, name, ""),
             ..alarm(AlarmKind::RolloutHeld, message)
         });
     }

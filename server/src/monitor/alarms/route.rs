@@ -1,14 +1,14 @@
 //! Alarms about a route: it names a group without a ready instance, or it is outdated (pure).
 
+use trimtab_registry::notice::Verb;
 use trimtab_proto::eureka;
-use trimtab_proto::v1::alarm::Action;
-use trimtab_proto::v1::{Alarm, AlarmKind, InstanceRef};
+use trimtab_proto::v1::{Action, Alarm, AlarmKind};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::route::{Route, shares};
 use trimtab_registry::view::ServiceView;
 
-use super::{alarm, command, group_ref};
+use super::{action, alarm, command};
 use crate::callers::views::fallback::{Coverage, CoveredGroup, Level};
 
 /// The alarm about a restored route, after instances have `reported` a newer one.
@@ -75,11 +75,8 @@ pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
             format!("an operator drained {drained}")
         };
         let message = format!("no instance of {lost} is ready, and {effect}: {cause}");
-        let undrain = Action::Undrain(InstanceRef {
-            service: service.to_string(),
-            instance_id: drained.to_string(),
-        });
-        return vec![raise(message, "To end this", Some(undrain))];
+        let undrain = action(Verb::Undrain, service, drained.as_str());
+        return vec![raise(message, "To end this", undrain)];
     }
     let moved = format!("no instance of {lost} is ready: all calls to {service} go to {used}");
     if view.fallback_route.is_some() {
@@ -155,7 +152,7 @@ pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
         Some(Alarm {
             group: group.to_string(),
             advice: format!("Start instances of {group}, or remove its rules"),
-            action: Some(Action::Command(format!("trimtab rules {}", view.service))),
+            action: command(format!("trimtab rules {}", view.service)),
             ..alarm(AlarmKind::GroupDown, message)
         })
     });
@@ -193,7 +190,7 @@ fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
         )
     });
     match (able.next()?, able.next()) {
-        (only, None) => Some(Action::Switch(group_ref(&view.service, only.name))),
+        (only, None) => action(Verb::Switch, &view.service, only.name.as_str()),
         // The command lists the groups to choose from.
         (_, Some(_)) => reroute(view),
     }

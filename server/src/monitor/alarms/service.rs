@@ -63,7 +63,7 @@ pub(in crate::monitor) fn alarms(
     );
     alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
     for alarm in &mut alarms {
-        rollback_advice::correct(alarm, stored);
+        rollback_advice::correct(alarm, &view.service, stored);
     }
     if let Some(of_rollout) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));

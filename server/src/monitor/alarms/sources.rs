@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use trimtab_registry::notice::Verb;
 use trimtab_proto::link;
-use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind, SilentNamespace, SourceStatus};
 use trimtab_registry::printable::quoted;
 use trimtab_registry::view::ServiceView;
 
-use super::{alarm, command, group_ref, since};
+use super::{action, alarm, command, since};
 
 /// Longer than a restart of a sync, or of an apiserver.
 const SILENT_AFTER: Duration = Duration::from_secs(30);
@@ -147,7 +147,7 @@ pub(super) fn guessed_route(view: &ServiceView) -> Option<Alarm> {
     Some(Alarm {
         group: group.to_string(),
         advice: format!("Switch to the group that should get the calls. If that is {group}"),
-        action: Some(Action::Switch(group_ref(&view.service, group))),
+        action: action(Verb::Switch, &view.service, group.as_str()),
         ..alarm(AlarmKind::RouteUnconfirmed, message)
     })
 }

@@ -33,6 +33,7 @@ impl HttpError {
             "reason": details.reason.map_or("", Reason::name),
             "field": details.field.unwrap_or_default(),
             "overrides": details.overrides,
+            "actions": details.actions,
         }})
     }
 

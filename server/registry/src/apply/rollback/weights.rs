@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use super::{Earlier, groups};
+use crate::model::notice::Notice;
 use crate::model::group::{Group, GroupState};
 use crate::model::history::RouteChange;
 use crate::model::name::GroupName;
@@ -83,7 +84,7 @@ fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> E
     Earlier {
         route: Arc::new(current.next(weights)),
         origin: None,
-        warnings: Vec::from_iter(warning),
+        warnings: warning.into_iter().map(Notice::from).collect(),
     }
 }
 
@@ -121,7 +122,7 @@ fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Opti
         format!("group {name} had {had}% and is {now}: the other groups get its share")
     });
     Some(Earlier {
-        warnings: warnings.collect(),
+        warnings: warnings.map(Notice::from).collect(),
         route: Arc::new(current.restored(weights, before)),
         origin: raise.before_origin,
     })

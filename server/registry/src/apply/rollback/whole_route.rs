@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{Earlier, no_way_back};
+use crate::model::notice::Notice;
 use crate::model::history::RouteChange;
 use crate::model::name::GroupName;
 use crate::model::rejection::{Gone, NoWayBack, Rejection};
@@ -79,7 +80,7 @@ fn exactly(service: &Service, route: &Route, origin: Revision) -> Result<Earlier
         format!("the rule `{rule}` does not return: its group was rolled back or is gone")
     });
     Ok(Earlier {
-        warnings: warnings.chain(left_out).collect(),
+        warnings: warnings.chain(left_out).map(Notice::from).collect(),
         route: Arc::new(restored),
         origin: Some(origin),
     })

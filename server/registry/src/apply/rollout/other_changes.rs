@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use crate::model::notice::{NextStep, Notice, Verb};
 use crate::apply::rollout::by_operator;
 use crate::model::command::{Change, Rollback, RollbackTarget, Shift, Target, Undo};
 use crate::model::event::Event;
@@ -59,7 +60,7 @@ impl Registry {
                     Ok(plan) => {
                         done.append(self.commit(at, &[&canary.service], vec![plan], change))
                     }
-                    Err(rejection) => done.outcome.warnings.push(rejection.to_string()),
+                    Err(rejection) => done.outcome.warnings.push(Notice::from(&rejection)),
                 }
             }
             if !done.outcome.changes.is_empty() {
@@ -67,7 +68,7 @@ impl Registry {
             }
             let finding = by_operator("rolled back", change);
             let warnings = &mut done.outcome.warnings;
-            warnings.push(format!("this ends the rollout of {}", target.service));
+            warnings.push(format!("this ends the rollout of {}", target.service).into());
             warnings.extend(self.not_judged(&rollout));
             let is_complete = self.not_judged(&rollout).is_empty();
             self.end(at, rollout, is_complete, finding, change);
@@ -81,7 +82,7 @@ impl Registry {
         at: Position,
         target: &RollbackTarget,
         routed: &Routed,
-    ) -> Vec<String> {
+    ) -> Vec<Notice> {
         let newest = self.rollouts.of(&target.service).next();
         let is_affected = |rollout: &&Arc<Rollout>| {
             let canary = rollout.canary(&target.service);
@@ -127,7 +128,7 @@ impl Registry {
             let verb = format!("{} was switched to {group}", shift.service);
             let finding = by_operator(&verb, &asked.change);
             let warnings = &mut done.outcome.warnings;
-            warnings.push(format!("this ends the rollout of {}", shift.service));
+            warnings.push(format!("this ends the rollout of {}", shift.service).into());
             warnings.extend(self.not_judged(&rollout));
             self.end(at, rollout, false, finding, &asked.change);
         }
@@ -226,16 +227,17 @@ impl Registry {
     }
 
     /// Warnings about the canaries that keep calls when their rollout ends early.
-    fn not_judged(&self, rollout: &Rollout) -> Vec<String> {
+    fn not_judged(&self, rollout: &Rollout) -> Vec<Notice> {
         let warning = |canary: &Canary| {
             let Canary { service, group, .. } = canary;
             let weight = self.canary_weight(canary);
             (weight > 0).then(|| {
-                format!(
-                    "{group} of service {service} keeps {}% of the calls, and is not judged any \
-                     more. To take it back: trimtab rollback {service} {group}",
+                let text = format!(
+                    "{group} of service {service} keeps {}% of the calls, and is not judged any more",
                     percent(weight)
-                )
+                );
+                let rollback = NextStep::new("To take it back", Verb::Rollback);
+                Notice::new(text, rollback.service(service).target(group))
             })
         };
         rollout.canaries.iter().filter_map(warning).collect()

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use prost::bytes::Bytes;
 
+use crate::model::notice::Verb;
 use crate::apply::rollout::by_operator;
 use crate::apply::routing::unique;
 use crate::apply::shift::check_groups;
@@ -128,7 +129,8 @@ impl Registry {
         Err(Rejection::Full {
             what: "the number of live rollouts".to_owned(),
             bound: OPEN_ROLLOUTS_MAX as u64,
-            remedy: "wait until one ends; `trimtab rollout status` lists them".to_owned(),
+            remedy: "wait until one ends".to_owned(),
+verb: Some(Verb::ListRollouts),
         })
     }
 

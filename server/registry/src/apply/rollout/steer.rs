@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::model::notice::{NextStep, Verb};
 use crate::apply::rollout::{by_operator, without_min_ready};
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{Change, SteerRollout};
@@ -188,25 +189,23 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRefusal {
     let Some(canary) = rollout.canary(service) else {
         return RolloutRefusal::Unknown(rollout.id);
     };
-    let advice = match rollout.state {
-        State::Held => format!(
-            "It is not paused: {}. To make the next step anyway: trimtab rollout promote {service} {}",
-            rollout.finding.message, canary.group
-        ),
-        State::RolledBack => format!(
-            "To try again: trimtab rollout start {service} {} --retry",
-            canary.group
-        ),
-        State::Done if rollout.can_step_back => format!(
-            "To prevent a step back: trimtab rollout promote {service} {} --all",
-            canary.group
-        ),
-        _ => format!("`trimtab status {service}` shows the weights"),
+
+    let next_step = match rollout.state {
+        State::Held => {
+            let reason = &rollout.finding.message;
+            let purpose = format!("It is not paused: {reason}. To make the next step anyway");
+            NextStep::new(purpose, Verb::Promote)
+        }
+        State::RolledBack => NextStep::new("To try again", Verb::RetryRollout),
+        State::Done if rollout.can_step_back => {
+            NextStep::new("To prevent a step back", Verb::PromoteAll)
+        }
+        _ => NextStep::new("To see the weights", Verb::Status),
     };
     RolloutRefusal::WrongState {
         service: service.clone(),
         canary: canary.group.clone(),
         state: rollout.state.to_string(),
-        advice,
+        next_step: Box::new(next_step.service(service).target(&canary.group)),
     }
 }

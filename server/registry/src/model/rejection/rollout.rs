@@ -2,6 +2,7 @@
 
 use thiserror::Error;
 
+use crate::model::notice::NextStep;
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::rejection::RefusalKind;
 use crate::model::revision::Revision;
@@ -11,9 +12,7 @@ use crate::model::revision::Revision;
 pub enum RolloutRefusal {
     /// A live rollout decides about the weights of the service, and needs its controls.
     #[error(
-        "service {service} has a live rollout of {canary}. Nothing was changed. To go on faster: \
-         `trimtab rollout promote {service} {canary}`, with --all to the end. To go back: \
-         `trimtab rollout abort {service} {canary}`"
+        "service {service} has a live rollout of {canary}. Nothing was changed"
     )]
     Live {
         /// The service.
@@ -23,8 +22,7 @@ pub enum RolloutRefusal {
     },
     /// A new rollout names a service that has another live rollout.
     #[error(
-        "service {service} has another live rollout, of {canary}. Nothing was changed. Wait for it \
-         with `trimtab rollout wait {service} {canary}`"
+        "service {service} has another live rollout, of {canary}. Nothing was changed"
     )]
     Other {
         /// The service.
@@ -35,7 +33,7 @@ pub enum RolloutRefusal {
     /// A rollback would give the canary of a live rollout more calls.
     #[error(
         "this would give {canary} of service {service} more calls, and end its rollout. Nothing was \
-         changed. To take {canary} back: `trimtab rollback {service} {canary}`"
+         changed"
     )]
     RaisesCanary {
         /// The service.
@@ -46,8 +44,7 @@ pub enum RolloutRefusal {
     /// The request names a group that is not the canary.
     #[error(
         "the canary of the newest rollout of service {service} is {canary}, not {named}. Nothing \
-         was changed. `trimtab rollout status {service} --list` lists the rollouts. To take {named} \
-         back: `trimtab rollback {service} {named}`"
+         was changed"
     )]
     OtherCanary {
         /// The service.
@@ -60,7 +57,7 @@ pub enum RolloutRefusal {
     /// An abort names no release, and the newest rollout has ended.
     #[error(
         "service {service} has no live rollout: that of {canary} has ended. Nothing was changed, \
-         and the weights are {weights}. To take a release back: trimtab rollback {service} GROUP"
+         and the weights are {weights}"
     )]
     NoneLive {
         /// The service.
@@ -73,7 +70,7 @@ pub enum RolloutRefusal {
     /// The canary has no control.
     #[error(
         "group {group} of service {service} has all calls already, so there is nothing to roll \
-         out. `trimtab status {service}` lists the groups"
+         out"
     )]
     HasAllCalls {
         /// The service.
@@ -83,8 +80,7 @@ pub enum RolloutRefusal {
     },
     /// The canary of a bake has no weight.
     #[error(
-        "group {group} of service {service} has no weight, so there is nothing to judge. To give it \
-         calls: trimtab canary {service} {group}"
+        "group {group} of service {service} has no weight, so there is nothing to judge"
     )]
     HasNoCalls {
         /// The service.
@@ -94,15 +90,13 @@ pub enum RolloutRefusal {
     },
     /// A bake names a service that a rollout judges.
     #[error(
-        "a rollout judges service {0} now, so it needs no bake. `trimtab rollout status {0}` has the \
-         verdict"
+        "a rollout judges service {0} now, so it needs no bake"
     )]
     Judged(ServiceName),
     /// The canary shares the calls with a newer release.
     #[error(
         "{newer} is a newer release of service {service}, and a rollout of {group} could give it \
-         more calls. Nothing was changed. First give all calls to the release that works: \
-         trimtab switch {service} GROUP"
+         more calls. Nothing was changed"
     )]
     NewerControl {
         /// The service.
@@ -114,16 +108,15 @@ pub enum RolloutRefusal {
     },
     /// The service has no rollout.
     #[error(
-        "service {0} has no rollout. To take a release back: `trimtab rollback {0} GROUP`. To start \
-         a rollout: `trimtab rollout start {0} GROUP`"
+        "service {0} has no rollout"
     )]
     NoneOfService(ServiceName),
     /// No rollout has the id.
-    #[error("there is no rollout {0}. `trimtab rollout status` lists the rollouts")]
+    #[error("there is no rollout {0}")]
     Unknown(Revision),
     /// The action is not possible in the state of the rollout.
     #[error(
-        "the rollout of {canary} in service {service} is {state}. Nothing was changed. {advice}"
+        "the rollout of {canary} in service {service} is {state}. Nothing was changed"
     )]
     WrongState {
         /// The service.
@@ -133,12 +126,11 @@ pub enum RolloutRefusal {
         /// The state.
         state: String,
         /// What the operator can do instead.
-        advice: String,
+        next_step: Box<NextStep>,
     },
     /// The rollout is not in the state that the command was decided for.
     #[error(
-        "the rollout has changed since this request was made. Nothing was changed. \
-         `trimtab rollout status` shows it"
+        "the rollout has changed since this request was made. Nothing was changed"
     )]
     Changed,
     /// A group has too little ready capacity for the next step.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::model::notice::Verb;
 use crate::model::limits::{NAMESPACES_MAX, SERVICES_MAX};
 use crate::model::name::ServiceName;
 use crate::model::rejection::Rejection;
@@ -56,7 +57,8 @@ impl Registry {
             return Err(Rejection::Full {
                 what: format!("the number of namespaces of service {service}"),
                 bound: NAMESPACES_MAX as u64,
-                remedy: "remove some with `trimtab source deny`".to_owned(),
+                remedy: "deny some".to_owned(),
+verb: Some(Verb::DenySource),
             });
         }
         let all = &self.cluster.allowed;
@@ -64,7 +66,8 @@ impl Registry {
             return Err(Rejection::Full {
                 what: "the number of services of sources".to_owned(),
                 bound: SERVICES_MAX as u64,
-                remedy: "remove some with `trimtab forget`".to_owned(),
+                remedy: "forget some".to_owned(),
+verb: Some(Verb::ForgetUnused),
             });
         }
         let all = &mut Arc::make_mut(&mut self.cluster).allowed;

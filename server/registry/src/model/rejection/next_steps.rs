@@ -1,0 +1,142 @@
+//! What an operator can do after each rejection.
+
+use super::{Missing, NoWayBack, Rejection, RolloutRefusal};
+use crate::model::name::{GroupName, ServiceName};
+use crate::model::notice::{NextStep, Notice, Verb};
+
+impl Rejection {
+    /// The actions that may help. Empty if the text says all.
+    pub fn next_steps(&self) -> Vec<NextStep> {
+        let step = match self {
+            Self::Rollout(refusal) => return refusal.next_steps(),
+            Self::Repeated(refusal) => return refusal.next_steps.clone(),
+            Self::NotFound(missing) => return missing.next_step().into_iter().collect(),
+            Self::NoWayBack { why, choices } => {
+                return why.next_step().into_iter().chain(choices.clone()).collect();
+            }
+
+            Self::NothingToShareWith { service, group, .. } => {
+                NextStep::new(format!("To give {group} all calls"), Verb::Switch)
+                    .service(service)
+                    .target(group)
+            }
+            Self::GroupRetiring { service, group } => {
+                NextStep::new("A group of Pods can return", Verb::RetrySwitch)
+                    .service(service)
+                    .target(group)
+            }
+            Self::GroupRemote(group) => {
+                NextStep::new("To remove it", Verb::DenySource).target(group)
+            }
+            Self::NotInHistory { service, .. } => {
+                NextStep::new("To list them", Verb::History).service(service)
+            }
+            Self::GroupGone { service, .. } => {
+                NextStep::new("Choose groups that exist", Verb::Shift).service(service)
+            }
+            Self::Full {
+                verb: Some(verb), ..
+            } => NextStep::new("The command for that", *verb),
+            Self::InUse { service, .. } => {
+                NextStep::new("To end it", Verb::Teardown).service(service)
+            }
+            Self::NamespaceNotAllowed { service, from } => NextStep::new(
+                "If they are the same service, an operator can run",
+                Verb::AllowSource,
+            )
+            .service(service)
+            .target(from),
+            Self::ClusterVersion { .. } => {
+                NextStep::new("To see their releases", Verb::ClusterStatus)
+            }
+            _ => return Vec::new(),
+        };
+        vec![step]
+    }
+}
+
+impl From<&Rejection> for Notice {
+    fn from(rejection: &Rejection) -> Self {
+        Self {
+            text: rejection.to_string(),
+            next_steps: rejection.next_steps(),
+        }
+    }
+}
+
+impl Missing {
+    fn next_step(&self) -> Option<NextStep> {
+        match self {
+            Self::Service(_) => Some(NextStep::new("To list the services", Verb::ListServices)),
+            Self::Source(_) => Some(NextStep::new("To list the sources", Verb::ListSources)),
+            Self::Instance { service, .. } => {
+                Some(NextStep::new("To list its instances", Verb::ListInstances).service(service))
+            }
+            Self::Route(_) | Self::Group { .. } | Self::Lease { .. } => None,
+        }
+    }
+}
+
+impl NoWayBack {
+    fn next_step(&self) -> Option<NextStep> {
+        match self {
+            Self::GroupsGone { service, .. } => {
+                let purpose = "To use a release again, start its instances, then";
+                Some(NextStep::new(purpose, Verb::Switch).service(service))
+            }
+            Self::NewerRelease { service, group, .. } => Some(
+                NextStep::new(format!("If {group} is the bad one"), Verb::Rollback)
+                    .service(service)
+                    .target(group),
+            ),
+            _ => None,
+        }
+    }
+}
+
+impl RolloutRefusal {
+    fn next_steps(&self) -> Vec<NextStep> {
+        let of_service =
+            |purpose: &str, verb, service: &ServiceName| NextStep::new(purpose, verb).service(service);
+        let take_back = |service, group: &GroupName| {
+            of_service(&format!("To take {group} back"), Verb::Rollback, service).target(group)
+        };
+
+        match self {
+            Self::Live { service, canary } => vec![
+                of_service("To go on faster", Verb::Promote, service).target(canary),
+                of_service("To go back", Verb::Abort, service).target(canary),
+            ],
+            Self::Other { service, canary } => {
+                vec![of_service("To wait for it", Verb::AwaitRollout, service).target(canary)]
+            }
+            Self::RaisesCanary { service, canary } => vec![take_back(service, canary)],
+            Self::OtherCanary { service, named, .. } => vec![take_back(service, named)],
+            Self::NoneLive { service, .. } => {
+                vec![of_service("To take a release back", Verb::Rollback, service)]
+            }
+            Self::HasAllCalls { service, .. } => {
+                vec![of_service("To list the groups", Verb::Status, service)]
+            }
+            Self::HasNoCalls { service, group } => {
+                vec![of_service("To give it calls", Verb::Canary, service).target(group)]
+            }
+            Self::Judged(service) => {
+                vec![of_service("To see its verdict", Verb::RolloutStatus, service)]
+            }
+            Self::NewerControl { service, .. } => {
+                let purpose = "First give all calls to the release that works";
+                vec![of_service(purpose, Verb::Switch, service)]
+            }
+            Self::NoneOfService(service) => vec![
+                of_service("To take a release back", Verb::Rollback, service),
+                of_service("To start a rollout", Verb::StartRollout, service),
+            ],
+            Self::Unknown(_) | Self::Changed => {
+                vec![NextStep::new("To list the rollouts", Verb::ListRollouts)]
+            }
+            Self::WrongState { next_step, .. } => vec![NextStep::clone(next_step)],
+            Self::NotReady(_) => Vec::new(),
+        }
+    }
+}

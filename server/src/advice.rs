@@ -1,0 +1,102 @@
+//! Turns the next steps that Trimtab advises into command lines, and into values for the console.
+
+use trimtab_proto::v1::{Action, ActionKind};
+use trimtab_registry::notice::{NextStep, Notice, Verb};
+
+/// The action for a verb. `target` is its group, instance or namespace. An empty name becomes a
+/// word in capitals, and such an action is only a command line.
+pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
+    let target_or = |placeholder| if target.is_empty() { placeholder } else { target };
+    let name = if service.is_empty() { "SERVICE" } else { service };
+    let group = target_or("GROUP");
+    let instance = target_or("ID");
+    let namespace = target_or("SOURCE/NAMESPACE");
+
+    let (kind, words) = match verb {
+        Verb::Status => (ActionKind::ShowService, format!("status {name}")),
+        Verb::ListServices => (ActionKind::Command, "services".to_owned()),
+        Verb::ListInstances => (ActionKind::Command, format!("resolve {name}")),
+        Verb::History => (ActionKind::Command, format!("history {name}")),
+        Verb::Canary => (ActionKind::Command, format!("canary {name} {group}")),
+        Verb::Shift => (ActionKind::Command, format!("shift {name} GROUP=PERCENT...")),
+        Verb::Switch => (ActionKind::Switch, format!("switch {name} {group}")),
+        Verb::RetrySwitch => (ActionKind::Command, format!("switch {name} {group} --retry")),
+        Verb::Rollback => (ActionKind::Rollback, format!("rollback {name} {group}")),
+        Verb::ForceRollback => (ActionKind::Command, format!("rollback {name} {group} --force")),
+        Verb::Teardown => (ActionKind::Command, format!("teardown {name} {group}")),
+        Verb::ForgetUnused => (ActionKind::Command, "forget --unused 30d".to_owned()),
+        Verb::Drain => (ActionKind::Drain, format!("instance drain {name} {instance}")),
+        Verb::Undrain => (ActionKind::Undrain, format!("instance undrain {name} {instance}")),
+        Verb::ListRollouts => (ActionKind::Command, "rollout status".to_owned()),
+        Verb::RolloutStatus => (ActionKind::ShowService, format!("rollout status {name}")),
+        Verb::StartRollout => (ActionKind::StartRollout, format!("rollout start {name} {group}")),
+        Verb::RetryRollout => (ActionKind::RetryRollout, format!("rollout start {name} {group} --retry")),
+        Verb::AwaitRollout => (ActionKind::Command, format!("rollout wait {name} {group}")),
+        Verb::Promote => (ActionKind::Promote, format!("rollout promote {name} {group}")),
+        Verb::PromoteAll => (ActionKind::PromoteAll, format!("rollout promote {name} {group} --all")),
+        Verb::Abort => (ActionKind::Abort, format!("rollout abort {name} {group}")),
+        Verb::ListSources => (ActionKind::Command, "source list".to_owned()),
+        Verb::AllowSource => (ActionKind::Command, format!("source allow {name} {namespace}")),
+        Verb::DenySource => (ActionKind::Command, format!("source deny {name} {namespace}")),
+        Verb::RestoreIdentity => (ActionKind::Command, "auth restore IDENTITY".to_owned()),
+        Verb::ClusterStatus => (ActionKind::Command, "cluster status".to_owned()),
+    };
+    let line = format!("trimtab {words}");
+
+    let lacks_name = service.is_empty() || target.is_empty() && kind != ActionKind::ShowService;
+    if kind == ActionKind::Command || lacks_name {
+        return command(line);
+    }
+    Action {
+        kind: kind.into(),
+        service: service.to_owned(),
+        target: target.to_owned(),
+        command: line,
+    }
+}
+
+/// An action that exists only as a command line.
+pub(crate) fn command(line: String) -> Action {
+    Action {
+        kind: ActionKind::Command.into(),
+        command: line,
+        ..Action::default()
+    }
+}
+
+pub(crate) fn actions(notice: &Notice) -> Vec<Action> {
+    notice.next_steps.iter().map(action_of_step).collect()
+}
+
+/// The text of a notice, and a sentence with the command line of each next step.
+pub(crate) fn text(notice: &Notice) -> String {
+    let mut text = notice.text.clone();
+    for step in &notice.next_steps {
+        text += &format!(". {}: `{}`", step.purpose, action_of_step(step));
+    }
+    text
+}
+
+/// The texts of the state machine's warnings, and then the `others`.
+pub(crate) fn warnings(notices: &[Notice], others: impl IntoIterator<Item = String>) -> Vec<String> {
+    notices.iter().map(text).chain(others).collect()
+}
+
+fn action_of_step(step: &NextStep) -> Action {
+    action(step.verb, &step.service, &step.target)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn action_without_its_group_is_no_button() {
+        let complete = action(Verb::Rollback, "cart", "v2");
+        assert_eq!(complete.kind(), ActionKind::Rollback);
+        assert_eq!(complete.command, "trimtab rollback cart v2");
+
+        let open = action(Verb::Rollback, "cart", "");
+        assert_eq!(open, command("trimtab rollback cart GROUP".to_owned()));
+    }
+}
