@@ -12,7 +12,7 @@ use std::time::Duration;
 use trimtab_registry::source::SourceName;
 use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::roles::parse_identity;
-use trimtab_tls::{Credentials, Identity, RoleMapping};
+use trimtab_tls::{Credentials, Identity, Role, RoleMapping};
 
 pub use self::args::ServeArgs;
 use self::console::ConsoleSettings;
@@ -304,6 +304,15 @@ impl ServeArgs {
         });
         let revoked: HashSet<Identity> = revoked.collect::<Result<_, _>>()?;
         let own = credentials.current().identity().clone();
+        if !matches!(roles.role(&own), Some(Role::Replica(_))) {
+            let rule = format!(
+                "its certificate belongs to {own}, which is no replica. TRIMTAB_TLS also sets this \
+                 flag. To make the files of a replica: trimtab cert issue replica/{} --host HOST \
+                 --out DIR",
+                self.id.unwrap_or(1)
+            );
+            return Err(invalid("--tls", directory.display().to_string(), rule));
+        }
         if revoked.contains(&own) {
             let rule = "it is the identity of this replica, so clients would refuse it; use an --id and a certificate that were never used";
             return Err(invalid("--revoked", own.to_string(), rule));

@@ -31,7 +31,7 @@ pub(crate) struct CheckArgs {
     /// The service [default: only the registry]
     service: Option<String>,
 
-    /// Read the metrics of this instance [default: any ready one with --metrics]
+    /// Read the metrics of this instance [default: a ready one of each release]
     #[arg(long, value_name = "ID", requires = "service")]
     instance: Option<String>,
 
@@ -45,7 +45,7 @@ struct Report {
     checks: Vec<Check>,
     /// What was found in the metrics of one instance.
     metrics: Option<InspectMetricsResponse>,
-    /// What a rollout of the service would do.
+    /// What a rollout of the service would do. `None` also if it would be held.
     rollout: Option<String>,
 }
 
@@ -132,8 +132,20 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
             .checks
             .extend(service::alarms(std::slice::from_ref(&status)));
         report.checks.extend(service::queries(admin, name).await?);
+
         report.metrics = metrics.found();
-        report.rollout = Some(forecast::of(&status, report.metrics.as_ref()));
+        if let (Some(inspected), None) = (&report.metrics, &args.instance) {
+            report.checks.extend(service::other_releases(admin, &status, inspected).await?);
+        }
+
+        report.rollout = forecast::describe(&status, report.metrics.as_ref());
+        if report.rollout.is_none() {
+            report.checks.push(Check::failed(
+                "rollout",
+                "it would see no calls now, so it would be held at its first step",
+                "Check again while the service gets calls",
+            ));
+        }
     } else {
         report
             .checks

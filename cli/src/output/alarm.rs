@@ -2,17 +2,30 @@
 
 use trimtab_proto::v1::{Alarm, Severity};
 
-use crate::output::table::{BAD, NOTICE, with_command, wrapped};
+use crate::output::table::{BAD, NOTICE, PLAIN, with_command, wrapped};
 
-/// Formats an alarm as a paragraph that starts with `indent` and its label.
+/// Formats an alarm below `indent` and its label. Its first line has the headline.
 pub(crate) fn text(indent: &str, alarm: &Alarm) -> String {
     let (label, style) = match alarm.severity() {
         Severity::Warning => (format!("{indent}warning:"), NOTICE),
         _ => (format!("{indent}alarm:"), BAD),
     };
+    if alarm.details.is_empty() {
+        return match &alarm.action {
+            Some(action) => with_command(&label, style, &alarm.explanation(), &action.command),
+            None => wrapped(&label, style, &alarm.explanation()),
+        };
+    }
+
+    let below = " ".repeat(label.len());
+    let mut text = wrapped(&label, style, &alarm.message);
+    for sentence in &alarm.details {
+        text += &wrapped(&below, PLAIN, &format!("{sentence}."));
+    }
     match &alarm.action {
-        Some(action) => with_command(&label, style, &alarm.explanation(), &action.to_string()),
-        None => wrapped(&label, style, &alarm.explanation()),
+        Some(action) => text + &with_command(&below, PLAIN, &format!("{}:", alarm.advice), &action.command),
+        None if alarm.advice.is_empty() => text,
+        None => text + &wrapped(&below, PLAIN, &alarm.advice),
     }
 }
 

@@ -77,6 +77,7 @@ pub(crate) fn state(rollout: &Rollout) -> String {
                     "STEPPED BACK to {share} from {}",
                     Percent::from_basis_points(from)
                 ),
+                None if !rollout.message.is_empty() => format!("waits {at}"),
                 None => format!("{at}, {}", next_step(rollout)),
             }
         }

@@ -83,7 +83,7 @@ fn instance_that_fails_is_named() {
 
 /// One release has all calls, so there is no other error rate to compare with.
 #[test]
-fn release_that_fails_has_an_alarm_that_offers_a_rollback_only_after_a_switch() {
+fn rollback_is_advised_only_if_the_failures_began_with_the_release() {
     let registry = start_registry();
     let server = ["demo", "server", "catalog", "v44", "b", "--fail", "10%"];
     let _server = start(&registry, &server);
@@ -96,13 +96,17 @@ fn release_that_fails_has_an_alarm_that_offers_a_rollback_only_after_a_switch() 
     });
     assert_eq!(status["alarms"][0]["action"], json!(null), "{status:#}");
 
-    let server = ["demo", "server", "catalog", "v45", "c", "--fail", "10%"];
-    let _next = start(&registry, &server);
-    registry.json(&["switch", "catalog", "v45"]);
-    registry.until(&["status", "catalog"], |status| {
-        let rollback = json!({"rollback": {"service": "catalog", "group": "v45"}});
-        alarm(status, "calls_fail").is_some_and(|alarm| alarm["action"] == rollback)
-    });
+    let mut releases = Vec::new();
+    let mut action_after_switch = |group, failed| {
+        releases.push(start(&registry, &["demo", "server", "catalog", group, group, "--fail", failed]));
+        registry.json(&["switch", "catalog", group]);
+        let status = registry.until(&["status", "catalog"], |status| {
+            status["settles_within_ms"].is_null() && alarm(status, "calls_fail").is_some()
+        });
+        alarm(&status, "calls_fail").unwrap()["action"]["command"].clone()
+    };
+    assert_eq!(action_after_switch("v45", "10%"), json!(null));
+    assert_eq!(action_after_switch("v46", "60%"), "trimtab rollback catalog v46");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Three services call each other in a chain, and a release breaks the deepest one.
+//! Services call each other, and one of them fails. Only its own alarm may give advice.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -8,6 +8,8 @@ use std::thread;
 use serde_json::{Value, json};
 use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::harness::Harness;
+use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
 
 use crate::process::TRIMTAB;
 
@@ -38,18 +40,38 @@ fn receiver() -> (String, mpsc::Receiver<Value>) {
     (url, events)
 }
 
+fn start(registry: &Registry, line: &str) -> Process {
+    let process = registry.start_command(&line.split(' ').collect::<Vec<_>>());
+    process.line();
+    process
+}
+
+/// The alarms of all services.
+fn alarms(status: &Value) -> impl Iterator<Item = &Value> {
+    let services = status["services"].as_array().into_iter().flatten();
+    services.flat_map(|service| service["alarms"].as_array().into_iter().flatten())
+}
+
+/// The commands that these alarms advise.
+fn commands(status: &Value) -> Vec<&str> {
+    alarms(status).filter_map(|alarm| alarm["action"]["command"].as_str()).collect()
+}
+
+/// The services that have `cause` as their likely cause.
+fn symptoms<'a>(status: &'a Value, cause: &str) -> Vec<&'a str> {
+    alarms(status)
+        .filter(|alarm| alarm["likely_cause"] == cause)
+        .filter_map(|alarm| alarm["service"].as_str())
+        .collect()
+}
+
 #[test]
-fn first_alarm_names_the_release_at_the_end_of_a_chain() {
+fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
     let (url, events) = receiver();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, url).unwrap();
     let flag = format!("--webhook-url-file={}", file.path().display());
     let registry = Harness::replicas(1).flags(&[flag]).spawn(TRIMTAB);
-    let start = |line: &str| {
-        let process = registry.start_command(&Vec::from_iter(line.split(' ')));
-        process.line();
-        process
-    };
     let _programs = [
         "demo server stock v3 v3",
         "demo server stock v4 v4 --fail 70%",
@@ -57,34 +79,88 @@ fn first_alarm_names_the_release_at_the_end_of_a_chain() {
         "demo server a-front v1 v1 --calls cart",
         "demo caller a-front --rate 50",
     ]
-    .map(start);
-    registry.json(&["switch", "stock", "v4"]);
+    .map(|line| start(&registry, line));
+    registry.json(&["switch", "stock", "v4", "--reason", "sale"]);
 
-    let rollback = json!({ "rollback": { "service": "stock", "group": "v4" } });
-    registry.until(&["status"], |status| {
-        let services = status["services"].as_array().unwrap();
-        let names = Vec::from_iter(services.iter().map(|service| &service["service"]));
-        let has_cause = |service: &Value| service["alarms"][0]["likely_cause"] == "stock";
-        names == ["stock", "a-front", "cart"]
-            && services[1..].iter().all(has_cause)
-            && services
-                .iter()
-                .all(|service| service["alarms"][0]["action"] == rollback)
+    let rollback = "trimtab rollback stock v4";
+    let status = registry.until(&["status"], |status| {
+        symptoms(status, "stock") == ["a-front", "cart"] && commands(status) == [rollback]
     });
-    let shown = registry
-        .run(&["status", "a-front"])
-        .stdout
-        .replace('\n', " ");
-    let shown = Vec::from_iter(shown.split_whitespace()).join(" ");
-    for text in [
-        "The likely cause is stock, which it calls through cart",
-        "stock v4 got all calls",
-        "trimtab rollback stock v4",
-    ] {
-        assert!(shown.contains(text), "{shown}");
+    assert_eq!(status["services"][0]["service"], "stock");
+
+    let shown = |service| {
+        let shown = registry.run(&["status", service]).stdout;
+        shown.split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+    let (symptom, cause) = (shown("a-front"), shown("stock"));
+    assert!(symptom.contains("cause is stock, which it calls through cart"), "{symptom}");
+    assert!(!symptom.contains(rollback), "{symptom}");
+    for text in ["This affects a-front, cart", "stock changed to v4 100%", "(sale)"] {
+        assert!(cause.contains(text), "{cause}");
     }
+
     let first = events.recv_timeout(WAIT_TIMEOUT).unwrap();
-    assert_eq!(first["data"]["alarm"]["action"], rollback, "{first}");
+    assert_eq!(first["data"]["alarm"]["action"]["command"], rollback, "{first}");
+    registry.json(&["rollback", "stock", "v4"]);
+    let second = events.recv_timeout(WAIT_TIMEOUT).unwrap();
+    assert_eq!(second["type"], "alarm.ended", "{second}");
+    assert_eq!(second["data"]["service"], "stock", "{second}");
+}
+
+#[test]
+fn caller_gives_no_advice_about_a_rollout_whose_old_release_fails() {
+    let registry = Harness::replicas(1).spawn(TRIMTAB);
+    let _programs = [
+        "demo server stock v1 v1 --fail 100%",
+        "demo server stock v2 v2",
+        "demo server cart v1 v1 --calls stock",
+    ]
+    .map(|line| start(&registry, line));
+    registry.json(&["policy", "stock", "--eject-after", "off"]);
+    registry.json(&["rollout", "start", "stock", "v2", "--steps=50%", "--no-wait"]);
+    let _caller = start(&registry, "demo caller cart --rate 50");
+
+    registry.until(&["status"], |status| {
+        let advised = commands(status);
+        assert!(!advised.contains(&"trimtab rollback stock v2"), "{status:#}");
+        symptoms(status, "stock") == ["cart"] && advised == ["trimtab rollout promote stock v2 --all"]
+    });
+}
+
+#[test]
+fn innocent_release_is_not_blamed_for_a_dependency_without_instances() {
+    let registry = Harness::replicas(1).spawn(TRIMTAB);
+    let stock = start(&registry, "demo server stock v1 v1");
+    let _programs = [
+        "demo server cart v1 v1 --calls stock",
+        "demo server cart v2 v2 --calls stock",
+        "demo server front v1 v1 --calls cart",
+        "demo caller front --rate 50",
+    ]
+    .map(|line| start(&registry, line));
+    registry.json(&["switch", "cart", "v2"]);
+    registry.until(&["status", "cart"], |status| status["groups"][1]["calls"].as_u64() > Some(100));
+
+    assert_eq!(stock.terminate(), Some(0));
+    let status = registry.until(&["status"], |status| symptoms(status, "stock") == ["cart", "front"]);
+    assert_eq!(commands(&status), [""; 0], "{status:#}");
+}
+
+#[test]
+fn dependency_without_an_alarm_is_no_cause() {
+    let registry = Harness::replicas(1).spawn(TRIMTAB);
+    let _caches = ["v1", "v2"]
+        .map(|group| start(&registry, &format!("demo server cache {group} {group} --not-found 30%")));
+    let front = start(&registry, "demo server front v1 v1 --calls cache");
+    let _caller = start(&registry, "demo caller front --rate 50");
+    registry.json(&["switch", "cache", "v2"]);
+
+    front.send_line("--fail 40%");
+    let status = registry.until(&["status"], |status| {
+        alarms(status).any(|alarm| alarm["service"] == "front" && alarm["kind"] == "calls_fail")
+    });
+    assert_eq!(symptoms(&status, "cache"), [""; 0], "{status:#}");
+    assert_eq!(commands(&status), [""; 0], "{status:#}");
 }
 
 #[cfg(feature = "full")]
@@ -119,7 +195,7 @@ fn innocent_rollout_at_the_front_waits_for_the_cause_and_then_ships() {
 
     registry.json(&words("switch stock v4"));
     registry.until(&status, |rollout| {
-        rollout.to_string().contains("stock v4 got all calls")
+        rollout.to_string().contains("stock changed to v4 100%")
     });
     assert_eq!(share(), 5_000);
     registry.json(&words("rollback stock v4"));

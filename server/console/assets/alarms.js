@@ -40,6 +40,8 @@ function alarmItem(alarm) {
     icon(tone),
     h('div.alarm-text', {},
       h('p.alarm-message', {}, prose(alarm.message)),
+      alarm.details.map((sentence) => h('p', {}, prose(sentence))),
+      alarm.likely_cause && h('p', {}, 'The next step is on ', pageLink(alarm.likely_cause), '.'),
       h('p.muted', {}, label(alarm.severity), since)),
     (alarm.advice || alarm.action) && h('div.alarm-action', { class: !action && 'below' },
       alarm.advice && h('span', {}, prose(alarm.action ? `${alarm.advice}:` : alarm.advice)),
@@ -48,5 +50,8 @@ function alarmItem(alarm) {
 
 /** @param {import('trimtab-api').Action} action */
 function linkOrCommand({ kind, service, command: line }) {
-  return kind === 'show_service' ? h('a.link', { href: ROOT + servicePath(service) }, `the page of ${service}`) : command(line);
+  return kind === 'show_service' ? pageLink(service) : command(line);
 }
+
+/** @param {string} service */
+const pageLink = (service) => h('a.link', { href: ROOT + servicePath(service) }, `the page of ${service}`);

@@ -11,6 +11,19 @@ const COLOURS = 6;
 const coloursByService = new Map();
 
 /**
+ * Gives the groups of a service their colours. These follow only from its description, so they are the same on each page.
+ * @param {import('trimtab-api').DescribeResponse} status
+ */
+export function assignColours({ service, groups }) {
+  coloursByService.delete(service);
+  // There may be more groups than colours. Those that are not in use get the remaining ones when a chart needs them.
+  for (const group of groups.filter(isInUse)) colour(service, group.name);
+}
+
+/** @param {import('trimtab-api').GroupStatus} group */
+export const isInUse = ({ instances, intended_basis_points: weight, calls }) => instances > 0 || weight > 0 || calls > 0;
+
+/**
  * Returns the class that sets `--group`. The colour follows from the name, unless another group of the service has it.
  * @param {string} service
  * @param {string} group Empty: the calls that found no instance.
@@ -22,7 +35,7 @@ export function colour(service, group) {
   if (!assigned.has(group)) {
     // With a sum, consecutive releases get neighbours in the palette, which differ most.
     let index = [...group].reduce((sum, letter) => sum + letter.charCodeAt(0), 0) % COLOURS;
-    const taken = new Set([...assigned.values()].slice(1 - COLOURS));
+    const taken = new Set([...assigned.values()].slice(0, COLOURS - 1));
     while (taken.has(index)) index = (index + 1) % COLOURS;
     assigned.set(group, index);
   }

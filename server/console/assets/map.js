@@ -14,8 +14,11 @@ import { Polled } from './polled.js';
 import { isLive, rolloutState } from './rollout.js';
 import { Stream } from './stream.js';
 
-/** From this part of failed calls on, the registry looks for a cause along a dependency. */
+/** From this part of failed calls on, an arrow is red. */
 const FAILING = 0.05;
+const ZOOM_MIN = 0.6;
+/** The space beside the map, in pixels. */
+const MARGINS = 48;
 
 /** @typedef {{from: string, to: string, calls: number, errors: number}} Edge */
 
@@ -91,7 +94,7 @@ function drawing({ services, window_ms }, edges) {
   const at = (/** @type {{x: number, y: number}} */ { x, y }) => ({ left: `${x}px`, top: `${y}px` });
   const fails = (/** @type {Edge} */ { calls, errors }) => errors >= calls * FAILING;
   return [
-    h('div.map-area', { style: { width: `${width}px`, height: `${height}px` } },
+    h('div.map-area', { style: { width: `${width}px`, height: `${height}px`, zoom: fit(width) } },
       h('svg', { width, height, 'aria-hidden': 'true' }, edges.map((edge) =>
         h('path', { key: `${edge.from} ${edge.to}`, class: fails(edge) && 'fails', d: arrow(graph.edge(edge.from, edge.to).points) }))),
       edges.map((edge) => h('span.map-label', {
@@ -104,6 +107,12 @@ function drawing({ services, window_ms }, edges) {
     others,
   ];
 }
+
+/**
+ * The zoom at which a drawing fits the window. Below ZOOM_MIN its names cannot be read, so it scrolls instead.
+ * @param {number} width In pixels.
+ */
+const fit = (width) => Math.max(ZOOM_MIN, Math.min(1, (innerWidth - MARGINS) / width));
 
 /** @type {(name: string, service: DescribeResponse | undefined, position: object) => Child} */
 function node(name, service, position) {

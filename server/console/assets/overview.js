@@ -9,10 +9,11 @@ import { alarmList, healthBadge, likelyCause } from './alarms.js';
 import { ROOT, servicePath } from './api.js';
 import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
-import { NOTHING, WHOLE, count, latency, percent, plural, rate, ratio } from './format.js';
-import { weightBar } from './groups.js';
+import { NOTHING, WHOLE, author, count, latency, percent, plural, rate, ratio } from './format.js';
+import { assignColours, weightBar } from './groups.js';
 import { ago, card, command, empty, facts, pager, searchField, table } from './parts.js';
 import { isBake, isFailing, isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
+import { changeText } from './service/history.js';
 import { now } from './session.js';
 import { chosenOrder } from './sorting.js';
 import { Stream } from './stream.js';
@@ -88,13 +89,16 @@ const serviceLink = (service) => h('a.name', { href: ROOT + servicePath(service)
 
 /** @type {(overview: Overview, sort: () => void) => Child} */
 function sections(overview, sort) {
+  overview.services.forEach(assignColours);
   const faulty = overview.services.filter(isFaulty);
   const others = overview.services.filter((service) => !isFaulty(service));
   return [
     overview.alarms.length > 0 && card('The registry', null, alarmList(overview.alarms)),
-    faulty.length > 0 && h('section.problems', { 'aria-label': 'Services with alarms' }, faulty.map(problem)),
+    faulty.length > 0 && h('section.problems', { 'aria-label': 'Services with alarms' }, faulty.map((service) =>
+      (isOnlySymptom(service) ? symptom(service) : problem(service)))),
     offset() === 0 && rolloutList(overview.rollouts, faulty),
     others.length > 0 && card(faulty.length ? 'Other services' : 'Services', null, serviceTable(others, sort)),
+    offset() === 0 && changeList(overview.changes),
     overview.services.length === 0 && h('div.card', {}, noServices(overview)),
   ];
 }
@@ -130,6 +134,29 @@ function observed({ groups }) {
   const parts = groups.flatMap(({ name, intended_basis_points: weight, observed_basis_points: part }) =>
     (part !== null && (weight || part) ? `${name} ${percent(part / WHOLE)}` : []));
   return parts.join(', ') || NOTHING;
+}
+
+/** @param {DescribeResponse} service */
+const isOnlySymptom = ({ alarms }) => alarms.length > 0 && alarms.every((alarm) => alarm.likely_cause);
+
+/**
+ * One line, because the card of the cause has the next step.
+ * @param {DescribeResponse} service
+ */
+function symptom(service) {
+  const { service: name, totals } = service;
+  return h('article.card.problem.symptom.line', { key: name, 'aria-label': name },
+    h('h2', {}, serviceLink(name)), healthBadge(service),
+    h('p', {}, `${percent(ratio(totals?.errors ?? 0, totals?.calls ?? 0))} of its calls fail, likely because of ${likelyCause(service)}`));
+}
+
+/** @param {import('trimtab-api').RouteChange[]} all Newest first. */
+function changeList(all) {
+  const rows = all.filter((change) => change.service.includes(search())).map((change) => ({
+    key: change.service,
+    cells: [serviceLink(change.service), changeText(change), author(change) || NOTHING, change.reason || NOTHING, ago(change.at)],
+  }));
+  return rows.length > 0 && card('Changes of the last hour', null, table('Changes', ['Service', 'Last change', 'By', 'Reason', '>When'], rows));
 }
 
 /** @param {DescribeResponse} service */

@@ -66,6 +66,7 @@ export function rolloutState(rollout) {
   if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
   const from = rollout.stepped_back_from_basis_points;
   if (from !== null) return `${canaries} ${at}, after a step back from ${share(from)}`;
+  if (rollout.message) return `${canaries} waits ${at}`;
   const left = (rollout.step_time_ms ?? 0) - (rollout.step_elapsed_ms ?? 0);
   if (isBake(rollout)) return `${canaries} bakes ${at}${left > 0 ? ` for ${duration(left)} more` : ''}`;
   const next = share(shares(rollout)[(step ?? -1) + 1] ?? WHOLE);

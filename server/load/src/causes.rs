@@ -1,258 +1,184 @@
 //! Finds the dependency that likely causes the failures of a service.
 //!
-//! The search follows the calls that fail, from the service to its dependencies and on to theirs. A
-//! service that was changed shortly before its failures began is the best suspect, above all if
-//! they began at once. Among equal suspects the deepest one is taken, because its failures explain
-//! those on the way to it.
+//! This module judges no service. A dependency can be a cause only if it has an alarm of its own,
+//! and the search only follows the failed calls from one such service to the next.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use trimtab_registry::history::{ChangeKind, RouteChange};
-use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::route::WHOLE;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::route::shares;
 use trimtab_registry::state::Registry;
 
-use crate::dependencies::Calls;
-use crate::rate::Rate;
+/// A change is recent from this time before an alarm on.
+const RECENT_MS: u64 = 600_000;
 
-/// An earlier change is not taken for the cause of failures.
-const CHANGE_WITHIN: Duration = Duration::from_secs(600);
-
-/// Failures that begin within this time of a change have begun at once.
-const AT_ONCE: Duration = Duration::from_secs(60);
-
-/// The start of failures is known only from reports, and the clocks of replicas differ.
-const CLOCK_TOLERANCE_MS: u64 = 3_000;
-
-/// A dependency or a release explains failures only if it can account for one in so many of them.
+/// A dependency explains failures only if it can account for one in so many of them.
 const FAILURES_FOR_ONE: u64 = 2;
 
-/// The most services that one search visits. It bounds the work when a whole system fails.
-const VISITED_MAX: usize = 64;
+/// The longest chain that is followed. It bounds the work when a whole system fails.
+const CHAIN_MAX: usize = 32;
 
-/// The dependencies whose calls fail now, by caller and then by called service.
+/// The failed calls of the last 10 seconds, by caller and then by called service.
 #[derive(Clone, Debug, Default)]
-pub struct FailingDependencies(BTreeMap<ServiceName, BTreeMap<ServiceName, Edge>>);
+pub struct FailedCalls(BTreeMap<ServiceName, BTreeMap<ServiceName, u64>>);
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Edge {
-    calls: Calls,
-    failing_for: Duration,
+/// The services that have an alarm about their calls or their instances.
+pub type Troubled = BTreeMap<ServiceName, Trouble>;
+
+/// What the alarms of one service say.
+#[derive(Clone, Copy, Debug)]
+pub struct Trouble {
+    /// The start of its first such alarm, by the wall clock.
+    pub since_ms: u64,
+    /// Its failed requests in the last 10 seconds.
+    pub errors: u64,
+    /// Whether it fails for a reason that no dependency explains: one of its releases is worse
+    /// than another, or it has no ready instance.
+    pub has_own_cause: bool,
 }
 
-/// The service whose failures likely cause those of another one. It is displayed as whole
-/// sentences, without the last period.
+/// The service whose failures likely cause those of another one. It is displayed as a sentence
+/// without a period.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LikelyCause {
     /// That service.
     pub service: ServiceName,
-    /// Its change shortly before the failures, if there was one.
-    pub change: Option<SuspectedChange>,
-    /// Whether the failures began at once after a change of the calling service, and not after
-    /// `change`. The calling service may then overload its dependency.
-    pub follows_own_change: bool,
     /// The services on the way to it, the direct dependency first.
-    through: Vec<ServiceName>,
-    rate: Rate,
-    failing_for: Duration,
+    pub through: Vec<ServiceName>,
 }
 
-/// A change of a service, shortly before its calls began to fail.
+/// A change that has moved calls or replaced instances. It is displayed as a sentence without a
+/// period.
 #[derive(Clone, Debug, PartialEq)]
-pub struct SuspectedChange {
-    /// The group that got more calls, or new instances.
-    pub group: GroupName,
-    /// Its weight after the change, in basis points. `None`: the change was a rolling update.
-    pub weight: Option<u32>,
-    at_ms: u64,
-    /// The time from the change to the first failures.
-    lead: Duration,
+pub struct RecentChange {
+    change: Arc<RouteChange>,
+    age: Duration,
 }
 
-impl FailingDependencies {
-    /// Sums up rows of caller, called service, recent calls, and for how long these have failed.
-    pub(crate) fn new(
-        rows: impl Iterator<Item = (ServiceName, ServiceName, Calls, Duration)>,
-    ) -> Self {
-        let mut all = BTreeMap::<_, BTreeMap<_, Edge>>::new();
-        for (caller, service, calls, failing_for) in rows {
-            let edge = all.entry(caller).or_default().entry(service).or_default();
-            (edge.calls, edge.failing_for) =
-                (edge.calls.merge(calls), edge.failing_for.max(failing_for));
+// === impl FailedCalls ===
+
+impl FailedCalls {
+    /// Adds the failed calls from `caller` to `service`.
+    pub fn add(&mut self, caller: ServiceName, service: ServiceName, errors: u64) {
+        if errors > 0 && caller != service {
+            let sum = self.0.entry(caller).or_default().entry(service).or_default();
+            *sum = sum.saturating_add(errors);
         }
-        for edges in all.values_mut() {
-            edges.retain(|_, edge| edge.calls.is_failing());
-        }
-        Self(all)
     }
 
-    /// The likely cause of the `errors` that `service` had in the last 10 seconds. `None` if no
-    /// dependency explains them. `now_ms` is the wall clock.
+    /// Whether calls from or to this service have failed.
+    pub fn involves(&self, service: &ServiceName) -> bool {
+        self.0.contains_key(service) || self.0.values().any(|called| called.contains_key(service))
+    }
+
+    /// The deepest troubled dependency that explains the `errors` of `service`.
+    ///
+    /// In a cycle, each service explains the failures of the others. So a service in it has no
+    /// cause, and a search from outside ends where it enters the cycle.
     pub fn cause_of(
         &self,
-        registry: &Registry,
         service: &ServiceName,
         errors: u64,
-        now_ms: u64,
+        troubled: &Troubled,
     ) -> Option<LikelyCause> {
-        let change = |name, edge: &Edge| suspected_change(registry, name, now_ms, edge);
-        let reached = self.reach(service, errors);
-        let suspects = reached.iter().filter_map(|(name, (through, edge))| {
-            let own = change(name, edge);
-            // In a cycle, each service explains the failures of the others. Only the order of their
-            // changes can tell them apart.
-            let at = |change: Option<&SuspectedChange>| change.map(|change| change.at_ms);
-            let onward = self.reach(name, 0);
-            for caller in through.iter().copied().chain([service]) {
-                if let Some((_, back)) = onward.get(caller) {
-                    (at(own.as_ref()) > at(change(caller, back).as_ref())).then_some(())?;
-                }
+        let mut chain = vec![service];
+        let mut next = self.direct_cause(service, errors, troubled);
+        while let Some((dependency, trouble)) = next {
+            if let Some(position) = chain.iter().position(|name| *name == dependency) {
+                chain.truncate(position + 1);
+                break;
             }
-            Some(LikelyCause {
-                service: (*name).clone(),
-                follows_own_change: is_at_once(change(service, edge).as_ref())
-                    && !is_at_once(own.as_ref()),
-                change: own,
-                through: through.iter().map(|name| (*name).clone()).collect(),
-                rate: edge.calls.rate(),
-                failing_for: edge.failing_for,
-            })
-        });
-        suspects.max_by_key(|cause| {
-            (
-                is_at_once(cause.change.as_ref()),
-                cause.change.is_some(),
-                cause.through.len(),
-                cause.rate.faults,
-            )
+
+            chain.push(dependency);
+            if trouble.has_own_cause || chain.len() > CHAIN_MAX {
+                break;
+            }
+            next = self.direct_cause(dependency, trouble.errors, troubled);
+        }
+
+        let (cause, through) = chain[1..].split_last()?;
+        Some(LikelyCause {
+            service: (*cause).clone(),
+            through: through.iter().copied().cloned().collect(),
         })
     }
 
-    /// The other services that failing calls lead to, by a breadth-first search. Each has the
-    /// services on the way to it, and the last edge.
-    fn reach(
+    /// The troubled dependency with most failed calls, if these are enough to explain the `errors`.
+    fn direct_cause<'a>(
         &self,
-        start: &ServiceName,
+        caller: &ServiceName,
         errors: u64,
-    ) -> BTreeMap<&ServiceName, (Vec<&ServiceName>, Edge)> {
-        let mut reached = BTreeMap::new();
-        let mut queue = VecDeque::from([(self.0.get(start), Vec::new(), errors)]);
-        while let Some((edges, through, errors)) = queue.pop_front() {
-            for (next, edge) in edges.into_iter().flatten() {
-                let explains = edge.calls.errors.saturating_mul(FAILURES_FOR_ONE) >= errors;
-                if explains
-                    && next != start
-                    && reached.len() < VISITED_MAX
-                    && !reached.contains_key(next)
-                {
-                    reached.insert(next, (through.clone(), *edge));
-                    queue.push_back((
-                        self.0.get(next),
-                        [&through[..], &[next]].concat(),
-                        edge.calls.errors,
-                    ));
-                }
-            }
+        troubled: &'a Troubled,
+    ) -> Option<(&'a ServiceName, &'a Trouble)> {
+        let (dependency, failed) = self
+            .0
+            .get(caller)?
+            .iter()
+            .filter(|(dependency, _)| troubled.contains_key(*dependency))
+            .max_by_key(|(_, failed)| **failed)?;
+
+        if errors == 0 || failed.saturating_mul(FAILURES_FOR_ONE) < errors {
+            return None;
         }
-        reached
-    }
-}
-
-/// The last change before the failures that gave calls to a group which still has enough of them to
-/// explain the failures.
-fn suspected_change(
-    registry: &Registry,
-    name: &ServiceName,
-    now_ms: u64,
-    edge: &Edge,
-) -> Option<SuspectedChange> {
-    let service = registry.service(name)?;
-    let began_ms = now_ms.saturating_sub(edge.failing_for.as_millis() as u64);
-    let changes = service
-        .history()
-        .chain(service.other_changes())
-        .filter_map(|change| {
-            let lead = Duration::from_millis(began_ms.saturating_sub(change.at_ms));
-            if change.at_ms > began_ms + CLOCK_TOLERANCE_MS || lead > CHANGE_WITHIN {
-                return None;
-            }
-            let (group, weight) = changed_group(change)?;
-            let calls =
-                edge.calls.calls as f64 * f64::from(service.weight(&group)) / f64::from(WHOLE);
-            (calls * FAILURES_FOR_ONE as f64 >= edge.calls.errors as f64).then_some(
-                SuspectedChange {
-                    group,
-                    weight,
-                    at_ms: change.at_ms,
-                    lead,
-                },
-            )
-        });
-    changes.max_by_key(|change| change.at_ms)
-}
-
-fn is_at_once(change: Option<&SuspectedChange>) -> bool {
-    change.is_some_and(|change| change.lead <= AT_ONCE)
-}
-
-fn changed_group(change: &RouteChange) -> Option<(GroupName, Option<u32>)> {
-    match change.kind {
-        ChangeKind::RollingUpdate => Some((change.subject.as_ref()?.parse().ok()?, None)),
-        ChangeKind::Canary | ChangeKind::Shift | ChangeKind::Switch => {
-            let before = &change.before.as_ref()?.weights;
-            let gains = change
-                .after
-                .weights
-                .iter()
-                .filter(|(group, weight)| *weight > before.get(group));
-            let (group, weight) = gains.max_by_key(|(group, weight)| weight - before.get(group))?;
-            Some((group.clone(), Some(weight)))
-        }
-        _ => None,
+        troubled.get_key_value(dependency)
     }
 }
 
 impl fmt::Display for LikelyCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let service = &self.service;
-        write!(f, "The likely cause is {service}, which it calls")?;
-        if !self.through.is_empty() {
-            let names = Vec::from_iter(self.through.iter().map(ServiceName::as_str));
-            write!(f, " through {}", names.join(" and "))?;
-        }
-        write!(
-            f,
-            ": {} of these calls fail, and that began {} ago",
-            self.rate.percent(),
-            rounded(self.failing_for)
-        )?;
-        let Some(SuspectedChange {
-            group,
-            weight,
-            lead,
-            ..
-        }) = &self.change
-        else {
+        write!(f, "The likely cause is {}", self.service)?;
+        if self.through.is_empty() {
             return Ok(());
-        };
-        let what = match *weight {
-            None => "got new instances".to_owned(),
-            Some(WHOLE) => "got all calls".to_owned(),
-            Some(weight) => format!("got {}% of the calls", f64::from(weight) / 100.0),
-        };
-        write!(
-            f,
-            ". {service} {group} {what} {} before that",
-            rounded(*lead)
-        )
+        }
+
+        let names: Vec<&str> = self.through.iter().map(ServiceName::as_str).collect();
+        write!(f, ", which it calls through {}", names.join(" and "))
     }
 }
 
-fn rounded(time: Duration) -> String {
-    match time.as_secs() {
-        seconds @ ..120 => format!("{} s", seconds.max(1)),
-        seconds => format!("{} min", seconds / 60),
+// === impl RecentChange ===
+
+impl RecentChange {
+    /// The newest change of a service since 10 minutes before `since_ms`. It is a fact for the
+    /// operator, and no proof of a cause. Both times are from the wall clock.
+    pub fn newest(
+        registry: &Registry,
+        service: &ServiceName,
+        since_ms: u64,
+        now_ms: u64,
+    ) -> Option<Self> {
+        let service = registry.service(service)?;
+        let updates = service
+            .other_changes()
+            .filter(|change| change.kind == ChangeKind::RollingUpdate);
+        let change = updates
+            .chain(service.last_change_of_weights())
+            .max_by_key(|change| change.revision)?;
+
+        let is_recent = change.at_ms.saturating_add(RECENT_MS) >= since_ms;
+        is_recent.then(|| Self {
+            change: Arc::clone(change),
+            age: Duration::from_millis(now_ms.saturating_sub(change.at_ms)),
+        })
+    }
+}
+
+/// For example: "40 s ago, stock changed to v4 100%, in a switch by ann at revision 12 (sale)".
+impl fmt::Display for RecentChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let change = &self.change;
+        let age = match self.age.as_secs() {
+            seconds @ ..120 => format!("{seconds} s"),
+            seconds => format!("{} min", seconds / 60),
+        };
+        let what = match &change.subject {
+            Some(group) => format!("got new instances of {group}"),
+            None => format!("changed to {}", shares(&change.after.weights)),
+        };
+        write!(f, "{age} ago, {} {what}, in {change}", change.service)
     }
 }

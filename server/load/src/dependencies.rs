@@ -22,10 +22,6 @@ const SLOT: Duration = Duration::from_millis(900);
 /// Totals wrap around, so a larger number in one report could cancel the calls of others.
 const COUNT_MAX: u64 = u32::MAX as u64;
 
-/// A dependency fails if at least this part of its calls does, and so many of them.
-const FAILED_PART_MIN: f64 = 0.05;
-const FAILED_MIN: u64 = 3;
-
 /// The release whose calls a report has.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Source {
@@ -58,7 +54,6 @@ struct Entry {
     total: Calls,
     /// The recent reports with the time of their arrival, the oldest first.
     window: VecDeque<(Duration, Calls)>,
-    failing_since: Option<Duration>,
 }
 
 impl Calls {
@@ -104,17 +99,6 @@ impl Calls {
         self.latency_micros
             .checked_div(self.timed_calls)
             .map(Duration::from_micros)
-    }
-
-    pub(crate) fn rate(self) -> Rate {
-        Rate {
-            calls: self.calls,
-            faults: self.errors,
-        }
-    }
-
-    pub(crate) fn is_failing(self) -> bool {
-        self.errors >= FAILED_MIN && self.rate().part() >= FAILED_PART_MIN
     }
 
     fn combine(self, other: Calls, with: fn(u64, u64) -> u64) -> Calls {
@@ -195,7 +179,6 @@ impl Dependencies {
                 let is_wanted = recent.errors > 0
                     || all && recent.calls > 0
                     || release.is_some_and(|own| callers.contains(&own.service));
-                let failing_since = entry.failing_since.filter(|_| recent.is_failing());
                 is_wanted.then(|| DependencyTotals {
                     caller_service: release
                         .map(|own| own.service.to_string())
@@ -207,9 +190,6 @@ impl Dependencies {
                     is_verified: source.is_verified,
                     total: Some(entry.total.to_message()),
                     recent: Some(recent.to_message()),
-                    failing_millis: failing_since.map_or(0, |since| {
-                        now.saturating_sub(since).as_millis().max(1) as u64
-                    }),
                 })
             });
         messages.collect()
@@ -220,19 +200,10 @@ impl Entry {
     fn add(&mut self, now: Duration, calls: Calls) {
         self.total = self.total.combine(calls, u64::wrapping_add);
         self.window.retain(|(at, _)| *at + LOAD_WINDOW > now);
-        if self.window.is_empty() {
-            self.failing_since = None;
-        }
         match self.window.back_mut() {
             Some((at, last)) if *at + SLOT > now => *last = last.merge(calls),
             _ => self.window.push_back((now, calls)),
         }
-        self.failing_since = self.recent(now).is_failing().then(|| {
-            let first = self.window.iter().find(|(_, calls)| calls.errors > 0);
-            self.failing_since
-                .or(first.map(|(at, _)| *at))
-                .unwrap_or(now)
-        });
     }
 
     fn recent(&self, now: Duration) -> Calls {

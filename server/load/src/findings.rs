@@ -22,7 +22,7 @@ use self::calls::{Calls, Scope};
 use self::excess::Excess;
 use crate::last_minutes::{LongWindows, Window};
 use crate::load::LOAD_WINDOW;
-use crate::rate::{FAILED_MIN, Fault};
+use crate::rate::{FAILED_MIN, FAULTS_ALARM, Fault};
 use crate::service_load::ServiceLoad;
 
 /// What is known about the calls of one service.
@@ -57,11 +57,16 @@ pub struct Raised {
 pub struct Finding {
     /// What is beyond its threshold.
     pub subject: Subject,
-    /// One or more sentences with the numbers, without a final period.
+    /// One sentence with the numbers, without a final period.
     pub message: String,
+    /// Further sentences of that form.
+    pub details: Vec<String>,
+    /// For [`Subject::Service`]: the release that has had all calls.
+    pub only_release: Option<GroupName>,
     /// The release that it was compared with.
     pub better: Option<GroupName>,
-    /// The release whose rollback may end it.
+    /// The release whose rollback the numbers support: it is worse than another one, or the
+    /// failures have begun with it.
     pub suspect: Option<GroupName>,
     /// Whether the last 10 seconds alone show it.
     pub is_recent: bool,
@@ -101,7 +106,8 @@ impl Evidence<'_> {
     /// The findings about the service, and about the releases and instances that get calls. Causes
     /// come before their effects.
     pub fn findings(&self) -> Vec<Finding> {
-        let mut findings = self.look_back(&Scope::in_use(self.view, self.recent));
+        let scope = Scope::in_use(self.view, self.recent);
+        let mut findings = self.look_back(&scope);
         findings.sort_by_key(|finding| finding.subject.kind());
 
         // If one instance explains the failures, a drain is the advice, and not a rollback.
@@ -109,11 +115,26 @@ impl Evidence<'_> {
             .iter()
             .any(|finding| finding.subject.kind() == Kind::InstanceFails);
         for finding in &mut findings {
-            if is_explained && finding.subject == Subject::Service {
-                finding.suspect = None;
+            if is_explained {
+                finding.only_release = None;
+            } else if finding.subject == Subject::Service && self.failures_began_at_switch(&scope) {
+                finding.suspect.clone_from(&finding.only_release);
             }
         }
         findings
+    }
+
+    /// Whether the service has failed as it does now since the switch to its release, and far less
+    /// before.
+    fn failures_began_at_switch(&self, scope: &Scope) -> bool {
+        let Some(around) = self.long.around_switch else {
+            return false;
+        };
+
+        let mut rates = self.excesses(scope, &Subject::Service).map(|(_, excess)| excess.rate);
+        rates.find(|rate| rate.faults >= FAILED_MIN).is_some_and(|now| {
+            now.part() > FAULTS_ALARM.above(around.before.part()) && !now.is_clearly_above(around.after)
+        })
     }
 
     /// The findings for a change of the weights, in which the `gaining` releases are compared only

@@ -28,13 +28,38 @@ const REPORTED_WITHIN_MS: u64 = 2_000;
 /// For how long a release that has got all calls is compared with those that it has replaced.
 const WATCHED_MS: u64 = 3_600_000;
 
+/// The failures on each side of a switch are known from at least so many calls. After the switch,
+/// they are also counted for at least this time.
+const AROUND_SWITCH_CALLS: u64 = 30;
+const AFTER_SWITCH_MS: u64 = 30_000;
+
 /// The calls of all services.
 #[derive(Debug, Default)]
 pub struct LastMinutes {
     /// By service, the oldest slice first.
     slices: HashMap<String, VecDeque<Slice>>,
-    /// By service, each with the revision of its switch.
-    before_switches: HashMap<String, (Revision, BeforeSwitch)>,
+    /// By service.
+    switches: HashMap<String, Switch>,
+}
+
+/// A change of the last hour that gave all calls to a newer release.
+#[derive(Debug)]
+struct Switch {
+    revision: Revision,
+    at_ms: u64,
+    group: GroupName,
+    before: Option<BeforeSwitch>,
+    /// `None` if this replica has not seen the first calls after it.
+    around: Option<AroundSwitch>,
+}
+
+/// The failures just before and just after a switch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AroundSwitch {
+    /// The last calls to the replaced releases.
+    pub(crate) before: Rate,
+    /// The first calls to the new release.
+    pub(crate) after: Rate,
 }
 
 /// The long windows of one service, the shortest first.
@@ -46,6 +71,7 @@ pub struct LongWindows {
     /// time.
     pub(crate) since_change: Option<Vec<Window>>,
     pub(crate) before_switch: Option<BeforeSwitch>,
+    pub(crate) around_switch: Option<AroundSwitch>,
 }
 
 #[derive(Debug)]
@@ -85,6 +111,10 @@ struct InstanceCalls {
 impl LastMinutes {
     /// Adds the calls of a period. Its times are those of the wall clock, in milliseconds.
     pub fn add(&mut self, service: &str, period_ms: Range<u64>, load: &ServiceLoad) {
+        if let Some(switch) = self.switches.get_mut(service) {
+            switch.add(period_ms.end, load);
+        }
+
         let slices = self.slices.entry(service.to_owned()).or_default();
         match slices.back_mut() {
             Some(last) if period_ms.end <= last.time_ms.start + SLICE_MS => {
@@ -113,23 +143,27 @@ impl LastMinutes {
 
     /// Keeps the calls from before each switch to a new release, for an hour.
     pub fn follow_switches(&mut self, registry: &Registry, now_ms: u64) {
-        let mut known = std::mem::take(&mut self.before_switches);
+        let mut known = std::mem::take(&mut self.switches);
         for service in registry.services() {
             let Some(switch) = watched_switch(service, now_ms) else {
                 continue;
             };
 
             let name = service.name().as_str();
-            let before = match known.remove(name) {
-                Some((revision, before)) if revision == switch.revision => Some(before),
-                _ => self.slices.get(name).and_then(|slices| {
-                    BeforeSwitch::new(slices, switch, has_own_thresholds(registry, switch))
-                }),
+            let slices = self.slices.get(name);
+            let mut followed = match known.remove(name) {
+                Some(followed) if followed.revision == switch.revision => followed,
+                _ => match Switch::new(switch, slices, now_ms) {
+                    Some(followed) => followed,
+                    None => continue,
+                },
             };
-            if let Some(before) = before {
-                self.before_switches
-                    .insert(name.to_owned(), (switch.revision, before));
+            if followed.before.is_none() {
+                followed.before = slices.and_then(|slices| {
+                    BeforeSwitch::new(slices, switch, has_own_thresholds(registry, switch))
+                });
             }
+            self.switches.insert(name.to_owned(), followed);
         }
     }
 
@@ -148,14 +182,15 @@ impl LastMinutes {
             .take_while(|slice| slice.time_ms.start >= changed_ms && !slice.lacks_release(service))
             .count();
 
-        let before_switch = self
-            .before_switches
+        let switch = self
+            .switches
             .get(name)
-            .filter(|(revision, _)| change.is_some_and(|change| change.revision == *revision));
+            .filter(|switch| change.is_some_and(|change| change.revision == switch.revision));
         LongWindows {
             all: windows(slices, slices.len(), now_ms),
             since_change: (comparable < slices.len()).then(|| windows(slices, comparable, now_ms)),
-            before_switch: before_switch.map(|(_, before)| before.clone()),
+            before_switch: switch.and_then(|switch| switch.before.clone()),
+            around_switch: switch.and_then(|switch| switch.around),
         }
     }
 }
@@ -257,6 +292,48 @@ fn instances<'a>(
 impl LongWindows {
     pub(crate) fn comparable(&self) -> &[Window] {
         self.since_change.as_ref().unwrap_or(&self.all)
+    }
+}
+
+// === impl Switch ===
+
+impl Switch {
+    fn new(change: &RouteChange, slices: Option<&VecDeque<Slice>>, now_ms: u64) -> Option<Self> {
+        let group = change.after.weights.only()?;
+
+        let mut before = Rate::default();
+        for slice in slices.into_iter().flatten().rev() {
+            if before.calls >= AROUND_SWITCH_CALLS {
+                break;
+            }
+            for (called, load) in &slice.groups {
+                if called.as_ref() != Some(group) {
+                    before = before.merge(Rate::of_requests(load));
+                }
+            }
+        }
+
+        let is_new = now_ms.saturating_sub(change.at_ms) <= AFTER_SWITCH_MS;
+        Some(Self {
+            revision: change.revision,
+            at_ms: change.at_ms,
+            group: group.clone(),
+            before: None,
+            around: is_new.then_some(AroundSwitch {
+                before,
+                after: Rate::default(),
+            }),
+        })
+    }
+
+    /// Adds the calls of a period that has ended at `end_ms`, if they are among the first ones.
+    fn add(&mut self, end_ms: u64, load: &ServiceLoad) {
+        if let Some(around) = &mut self.around
+            && (end_ms <= self.at_ms + AFTER_SWITCH_MS || around.after.calls < AROUND_SWITCH_CALLS)
+            && let Some(load) = load.groups.get(&Some(self.group.clone()))
+        {
+            around.after = around.after.merge(Rate::of_requests(load));
+        }
     }
 }
 

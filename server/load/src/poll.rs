@@ -7,7 +7,7 @@ use trimtab_proto::internal::v1::{
     CallTotals, DependencyTotals, LoadResponse, LoadTotals, ServiceLoadTotals,
 };
 
-use crate::causes::FailingDependencies;
+use crate::causes::FailedCalls;
 use crate::dependencies::Calls;
 use crate::load::called;
 use crate::samples::Samples;
@@ -102,18 +102,15 @@ impl Poll {
         sums
     }
 
-    /// The dependencies whose calls fail now.
-    pub fn failing_dependencies(&self) -> FailingDependencies {
-        let rows = self.dependencies.values().flat_map(HashMap::values);
-        FailingDependencies::new(rows.filter_map(|row| {
-            let (caller, service) = (row.caller_service.parse().ok()?, row.service.parse().ok()?);
-            Some((
-                caller,
-                service,
-                Calls::from_message(row.recent),
-                Duration::from_millis(row.failing_millis),
-            ))
-        }))
+    /// The recent failed calls between services.
+    pub fn failed_calls(&self) -> FailedCalls {
+        let mut failed = FailedCalls::default();
+        for row in self.dependencies.values().flat_map(HashMap::values) {
+            if let (Ok(caller), Ok(service)) = (row.caller_service.parse(), row.service.parse()) {
+                failed.add(caller, service, Calls::from_message(row.recent).errors);
+            }
+        }
+        failed
     }
 
     /// The replicas that did not answer.
@@ -149,7 +146,7 @@ impl Poll {
     pub fn recent(&self) -> ClusterLoad {
         let mut cluster = ClusterLoad::default();
         cluster.unreachable.extend(self.unreachable());
-        cluster.failing_dependencies = self.failing_dependencies();
+        cluster.failed_calls = self.failed_calls();
         for name in self.services() {
             let service = cluster.services.entry(name.to_owned()).or_default();
             for (_, is_by_name, row) in self.rows(name) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use trimtab_proto::internal::v1::LoadTotals;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
-use crate::causes::FailingDependencies;
+use crate::causes::FailedCalls;
 use crate::dependencies::Calls;
 use crate::load::{Called, Load, called};
 use crate::rate::{Fault, Rate};
@@ -19,7 +19,7 @@ pub struct ClusterLoad {
     /// Replicas that did not answer. The reports of their callers are missing.
     pub unreachable: Vec<u64>,
     /// Those of all services, also of the ones that were not asked for.
-    pub failing_dependencies: FailingDependencies,
+    pub failed_calls: FailedCalls,
 }
 
 /// The calls to one service.
@@ -146,8 +146,8 @@ impl ServiceLoad {
     }
 
     /// The findings of `check` for the calls of one identity: of those that have any, the identity
-    /// with most faults. Otherwise the findings for the calls of all callers. Appends a sentence
-    /// about the identities that reported them to the `text` of each finding.
+    /// with most faults. Otherwise the findings for the calls of all callers. Adds a sentence
+    /// about the identities that reported them to the `details` of each finding.
     ///
     /// Reports may be false. So the reports of one identity do not change a finding that names
     /// another identity.
@@ -155,7 +155,7 @@ impl ServiceLoad {
         &self,
         fault: Fault,
         check: impl Fn(&BTreeMap<Called, Load>) -> Vec<T>,
-        text: impl Fn(&mut T) -> &mut String,
+        details: impl Fn(&mut T) -> &mut Vec<String>,
     ) -> Vec<T> {
         let faults = |loads: &BTreeMap<Called, Load>| {
             let faults = loads.values().map(|load| fault.rate(load).faults);
@@ -180,7 +180,7 @@ impl ServiceLoad {
             ),
         };
         for finding in &mut findings {
-            text(finding).extend([". ", &source]);
+            details(finding).push(source.clone());
         }
         findings
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost::Message as _;
+use trimtab_load::causes::{RecentChange, Troubled};
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::{Cursor, Poll};
@@ -16,6 +17,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Cause, Finding, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
+use crate::moves::Dependency;
 use crate::checkpoint::finding_to_wire;
 use crate::judge::Judge;
 use crate::metrics::ScrapeTarget;
@@ -157,10 +159,11 @@ impl Controller {
         }
     }
 
-    /// Ends the intervals that are due. `registry` is the one of the tick. `now_ms` is the wall
-    /// clock.
-    pub fn judge(&mut self, registry: &Registry, poll: &Poll, now_ms: u64) -> Vec<Decision> {
-        let (mut decisions, failing) = (Vec::new(), poll.failing_dependencies());
+    /// Ends the intervals that are due. `registry` is the one of the tick. `troubled` has the
+    /// services with alarms. `now_ms` is the wall clock.
+    pub fn judge(&mut self, registry: &Registry, poll: &Poll, troubled: &Troubled, now_ms: u64) -> Vec<Decision> {
+        let failed_calls = poll.failed_calls();
+        let mut decisions = Vec::new();
         for (id, tracked) in &mut self.rollouts {
             let rollout = registry.rollouts().get(*id);
             let Some(rollout) = rollout.filter(|_| tracked.ticks_left == 0) else {
@@ -177,9 +180,15 @@ impl Controller {
             } else if let Some(period) = tracked.cursor.advance(poll, services) {
                 let causes = rollout.canaries.iter().filter_map(|canary| {
                     let errors = poll.recent_errors(canary.service.as_str());
-                    let cause = failing.cause_of(registry, &canary.service, errors, now_ms);
+                    let cause = failed_calls.cause_of(&canary.service, errors, troubled)?;
                     // A change of this rollout is no reason for it to wait.
-                    cause.filter(|cause| errors > 0 && rollout.canary(&cause.service).is_none())
+                    if rollout.canary(&cause.service).is_some() {
+                        return None;
+                    }
+
+                    let since_ms = troubled.get(&cause.service)?.since_ms;
+                    let change = RecentChange::newest(registry, &cause.service, since_ms, now_ms);
+                    Some(Dependency { cause, change })
                 });
                 judge.set_dependency(causes.max_by_key(|cause| cause.change.is_some()));
                 judge.add(registry, rollout, &period.services, now_ms);

@@ -5,7 +5,6 @@ mod summary;
 
 use std::time::Duration;
 
-use trimtab_load::causes::LikelyCause;
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::scrape::Scrape;
@@ -17,6 +16,7 @@ use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
+use crate::moves::Dependency;
 use crate::analysis::{Analysis, Moment};
 use crate::assessment::Classification;
 use crate::checkpoint::{finding_to_wire, stored_checkpoint, unjudged_service};
@@ -48,7 +48,7 @@ pub struct Judge {
     pub(crate) awaits_callers: bool,
     /// The dependency that likely causes the failures of a service, and the intervals since it has
     /// last failed.
-    dependency: Option<(LikelyCause, u32)>,
+    dependency: Option<(Dependency, u32)>,
     /// Whether a dependency has made the service worse, and the service is not yet healthy again.
     is_in_outage: bool,
 }
@@ -138,7 +138,7 @@ impl Judge {
     /// Sets the dependency that likely causes the failures of a service now. Call it once for each
     /// interval. A service stays worse than its baseline for some time after its failures have
     /// ended, so a dependency that has recovered is remembered for that time.
-    pub fn set_dependency(&mut self, found: Option<LikelyCause>) {
+    pub(crate) fn set_dependency(&mut self, found: Option<Dependency>) {
         let earlier = self.dependency.take().map(|(cause, age)| (cause, age + 1));
         let earlier = earlier.filter(|(_, age)| *age <= TREND);
         let best = earlier.into_iter().chain(found.map(|cause| (cause, 0)));

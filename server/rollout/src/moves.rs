@@ -11,7 +11,7 @@
 
 mod bake;
 
-use trimtab_load::causes::LikelyCause;
+use trimtab_load::causes::{LikelyCause, RecentChange};
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::rollout::{Cause, Finding, IfHeld, Move, Rollout, State};
 
@@ -34,6 +34,14 @@ pub(crate) struct Findings {
     pub(crate) only_side_beyond: Option<Side>,
 }
 
+/// A dependency that likely causes the failures of a service.
+#[derive(Debug)]
+pub(crate) struct Dependency {
+    pub(crate) cause: LikelyCause,
+    /// Its last change, if that was shortly before its alarm.
+    pub(crate) change: Option<RecentChange>,
+}
+
 /// Everything that a move depends on. Times are in intervals.
 pub(crate) struct Situation<'a> {
     pub(crate) rollout: &'a Rollout,
@@ -48,7 +56,7 @@ pub(crate) struct Situation<'a> {
     /// Whether polling callers do not use the weights of this step yet.
     pub(crate) awaits_callers: bool,
     /// The dependency that likely causes the failures of a service.
-    pub(crate) dependency: Option<&'a LikelyCause>,
+    pub(crate) dependency: Option<&'a Dependency>,
     /// How long the step has waited, how often the rollout has stepped back, and so on.
     pub(crate) past: &'a RolloutCheckpoint,
     /// Why the whole service is not compared with its baseline.
@@ -184,7 +192,7 @@ fn table(situation: &Situation<'_>) -> Decided {
         situation
             .find(Classification::ServiceWorse)
             .map(|worse| match situation.dependency {
-                Some(cause) => with(worse, &cause.to_string()),
+                Some(dependency) => with(worse, &dependency.describe()),
                 None => worse,
             });
     if let Some(worse) = service.clone() {
@@ -196,7 +204,7 @@ fn table(situation: &Situation<'_>) -> Decided {
         if can_move_back && !is_control_untested {
             if situation
                 .dependency
-                .is_some_and(|cause| cause.change.is_some())
+                .is_some_and(|dependency| dependency.change.is_some())
                 && !is_canary_alone
                 && past.dependency_intervals < WAIT_MAX
             {
@@ -337,6 +345,15 @@ pub(crate) fn with(mut finding: Finding, sentences: &str) -> Finding {
         }
     }
     Finding::new(finding.cause, finding.message)
+}
+
+impl Dependency {
+    fn describe(&self) -> String {
+        match &self.change {
+            Some(change) => format!("{}. {change}", self.cause),
+            None => self.cause.to_string(),
+        }
+    }
 }
 
 impl Findings {

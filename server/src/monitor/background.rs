@@ -56,8 +56,8 @@ pub(super) struct Recorded {
 /// What this replica has recorded about the calls of a service, beyond the last 10 seconds.
 #[derive(Debug, Default)]
 pub(crate) struct EarlierCalls {
-    long: LongWindows,
-    raised: Vec<Raised>,
+    pub(super) long: LongWindows,
+    pub(super) raised: Vec<Raised>,
 }
 
 impl EarlierCalls {

@@ -1,5 +1,7 @@
 //! Describes a service for operators: its groups, shares, load and alarms (pure).
 
+#[cfg(test)]
+mod advice_tests;
 pub(super) mod lists;
 
 use std::collections::BTreeMap;
@@ -91,15 +93,12 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
         behind: &callers_behind::list(&facts.acks, &details.stored.changes),
         rejection: rejecting.first().copied(),
     };
-    let mut described = service_health::sum_up(match state {
+    service_health::sum_up(match state {
         ServiceState::Routed(view) => routed(view, facts.load.of(name), details, &callers),
         ServiceState::Unrouted(revision, groups) => {
             unrouted(name, *revision, groups, &details.stored, &callers.count)
         }
-    });
-    let failing = &facts.load.failing_dependencies;
-    alarms::causes::add(&mut described, failing, &facts.registry, facts.now_ms);
-    described
+    })
 }
 
 fn routed(

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::MutexGuard;
 use tonic::Status;
+use trimtab_load::causes::Troubled;
 use trimtab_load::service_load::ClusterLoad;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::TablePeriod;
@@ -21,6 +22,8 @@ use trimtab_registry::state::Registry;
 use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::Monitor;
+use crate::monitor::alarms::causes::{self, Incidents};
+use crate::monitor::overview::RegistryStatus;
 use crate::monitor::alarms::{self, certificates, other_replicas};
 use crate::monitor::describe::{Facts, ServiceFacts, ServiceState, describe, lists};
 use crate::monitor::service_details::ServiceDetails;
@@ -47,7 +50,7 @@ impl Monitor {
         request: DescribeRequest,
     ) -> Result<DescribeResponse, Status> {
         let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
-        let (facts, _describing) = self.gather(Scope::One(name.clone())).await?;
+        let (facts, describing) = self.gather(Scope::One(name.clone())).await?;
         let [
             service @ ServiceFacts {
                 state: ServiceState::Routed(view),
@@ -84,6 +87,18 @@ impl Monitor {
             .alarms
             .extend(alarms::sources::of_service(view, silent, facts.now_ms));
         alarms::sort(&mut described.alarms);
+        drop(describing);
+
+        // Only an incident needs the alarms of the other services.
+        let is_in_incident = described.alarms.iter().any(causes::is_trouble)
+            && facts.load.failed_calls.involves(&name);
+        let others = if is_in_incident {
+            self.recent_status().await.ok()
+        } else {
+            None
+        };
+        self.explain_incidents(std::slice::from_mut(&mut described), others.as_deref(), &facts);
+
         Ok(DescribeResponse {
             possibly_stale: facts.possibly_stale,
             rollout: facts.live_rollout.or(described.rollout),
@@ -119,18 +134,45 @@ impl Monitor {
             facts.of_replicas.certificate_severity(),
         ));
         alarms::sort(&mut alarms);
+
+        let mut services: Vec<_> = facts.services.iter().map(|service| describe(service, &facts)).collect();
+        self.explain_incidents(&mut services, self.last_status().as_deref(), &facts);
+
         let last = facts.services.last();
         let next = last.and_then(|last| facts.registry.services_after(last.name.as_str()).next());
         Ok(DescribeAllResponse {
-            services: facts
-                .services
-                .iter()
-                .map(|service| describe(service, &facts))
-                .collect(),
+            services,
             more: next.is_some(),
             possibly_stale: facts.possibly_stale,
             alarms,
         })
+    }
+
+    /// Adds the causes and the symptoms to the alarms of `services`. The alarms of all other
+    /// services are taken from `others`.
+    fn explain_incidents(
+        &self,
+        services: &mut [DescribeResponse],
+        others: Option<&RegistryStatus>,
+        facts: &Facts,
+    ) {
+        for service in services.iter_mut() {
+            self.add_alarm_times(service);
+        }
+
+        let others = others.into_iter().flat_map(|status| &status.services);
+        let all = others.chain(services.iter());
+        let incidents = Incidents::find(all, &facts.load.failed_calls, facts.now_ms);
+        for service in services {
+            incidents.explain(service, &facts.registry, facts.now_ms);
+        }
+    }
+
+    /// The services that had an alarm about their calls or instances in the last status.
+    pub(crate) fn troubled_services(&self) -> Troubled {
+        self.last_status()
+            .map(|status| causes::troubled(&status.services, status.at_ms))
+            .unwrap_or_default()
     }
 
     /// For a single service, this also takes the lock `describing` when the replicas have answered.

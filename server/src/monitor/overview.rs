@@ -1,6 +1,6 @@
 //! Describes all services at one time, and selects pages of them.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::collections::HashSet;
 use std::fmt::Write;
 
@@ -10,7 +10,8 @@ use tonic::Status;
 use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::urgency::sort_by_urgency;
 use trimtab_proto::screens::v1alpha1::{Overview};
-use trimtab_proto::v1::{Alarm, DescribeAllRequest, DescribeResponse, Rollout, ServiceHealth, ServiceTotals};
+use trimtab_proto::v1::{Alarm, DescribeAllRequest, DescribeResponse, Rollout, RouteChange, ServiceHealth, ServiceTotals};
+use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
 use crate::convert;
@@ -18,6 +19,10 @@ use crate::monitor::Monitor;
 use crate::wall_clock;
 
 const ROLLOUTS_MAX: usize = 100;
+
+/// The most changes in an overview, and their highest age.
+const CHANGES_MAX: usize = 20;
+const CHANGE_AGE_MS_MAX: u64 = 3_600_000;
 
 /// The descriptions of all services.
 #[derive(Debug)]
@@ -121,6 +126,18 @@ impl RegistryStatus {
         of_services.chain(&self.alarms)
     }
 
+    fn recent_changes(&self) -> Vec<RouteChange> {
+        let mut changes: Vec<_> = self
+            .registry
+            .services()
+            .filter_map(Service::last_change_of_weights)
+            .filter(|change| self.at_ms.saturating_sub(change.at_ms) <= CHANGE_AGE_MS_MAX)
+            .collect();
+        changes.sort_by_key(|change| Reverse(change.revision));
+
+        changes.into_iter().take(CHANGES_MAX).map(|change| convert::change(change)).collect()
+    }
+
     fn has_instance_with(&self, service: &DescribeResponse, search: &str) -> bool {
         let name = service.service.parse().ok().filter(|_| search.len() >= 2);
         let found = name.and_then(|name| self.registry.service(&name));
@@ -181,6 +198,7 @@ impl RegistryStatus {
             matching: matching as u32,
             unhealthy: unhealthy.count() as u32,
             rollouts: self.rollouts.clone(),
+            changes: self.recent_changes(),
             at: Some(convert::timestamp(self.at_ms)),
         }
     }

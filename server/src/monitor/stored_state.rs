@@ -29,8 +29,8 @@ pub(crate) struct StoredState {
     pub(crate) gone: BTreeMap<GroupName, Duration>,
     /// Groups that are being torn down. A view does not show this for a group that was rolled back.
     pub(crate) retiring: Vec<GroupName>,
-    /// The groups whose rollback would be accepted.
-    pub(crate) revocable: Vec<GroupName>,
+    /// See [`Registry::revocable_groups`].
+    pub(crate) revocable: BTreeMap<GroupName, Option<TooFewReady>>,
     pub(crate) has_sources: bool,
     /// The groups that had a rolling update since the last change of the route.
     pub(crate) updated_groups: Vec<String>,

@@ -7,10 +7,12 @@ use trimtab_load::findings::{Evidence, Finding, Kind};
 use trimtab_proto::v1::{AlarmKind, DescribeResponse};
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
+use trimtab_registry::notice::Verb;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_rollout::stored_checkpoint;
 
+use crate::advice;
 use crate::monitor::alarms::calls;
 
 /// What the calls of a service say about a change of its weights.
@@ -65,10 +67,9 @@ pub(crate) fn objections(
                 .push(calls::of_finding(name, finding).to_string());
         } else if refuses(&finding, group, service) {
             objections.refusal.get_or_insert_with(|| {
-                format!(
-                    "in service {name}, {}. To take {group} back: trimtab rollback {name} {group}",
-                    finding.message
-                )
+                let problem = calls::of_finding(name, finding.clone()).problem();
+                let rollback = advice::action(Verb::Rollback, name.as_str(), group.as_str());
+                format!("in service {name}, {problem}. To take {group} back: {rollback}")
             });
         }
     }

@@ -94,7 +94,7 @@ impl Operations {
         for inspected in join_all(inspections).await {
             match inspected.result() {
                 QueryResult::Failed => return Err(Status::failed_precondition(inspected.message)),
-                QueryResult::Empty => warnings.push(inspected.message),
+                QueryResult::Empty | QueryResult::Unanswered => warnings.push(inspected.message),
                 QueryResult::Usable | QueryResult::Unspecified => {}
             }
         }
@@ -129,7 +129,7 @@ impl Operations {
             ),
             // A rollout gives it more time, so this is no reason for a refusal.
             Err(_) => (
-                QueryResult::Empty,
+                QueryResult::Unanswered,
                 format!("was not checked, because Prometheus has not answered within {TIMEOUT:?}"),
             ),
         };

@@ -106,6 +106,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         Arc::clone(&operations.callers.reports),
         operations.cluster.started,
     );
+    let troubled = operations.monitor.troubled_services();
     let judge = move || {
         let mut controller = controller.lock();
         // This thread cannot be cancelled, so it may run when the next term has begun.
@@ -117,7 +118,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
             controller.add_scrape(&target, at, result);
         }
         let targets = controller.scrape_targets(&registry);
-        let decisions = controller.judge(&registry, &poll, now_ms);
+        let decisions = controller.judge(&registry, &poll, &troubled, now_ms);
         for (service, group, load) in controller.take_scraped() {
             reports.add_scraped(started.elapsed(), service, group, &load);
         }

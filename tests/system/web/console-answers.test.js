@@ -91,11 +91,13 @@ test('the release at the end of a chain comes first, and its symptoms follow', a
   await shop.cli('switch', 'stock', 'v4');
   const page = await openPage(t, browser, shop.replicas[0].url);
   const front = page.getByRole('article', { name: 'a-front' });
-  await front.getByText(/The likely cause is stock, which it calls through cart/).waitFor();
+  await front.getByText(/likely because of stock/).waitFor();
   await front.getByText('Affected').waitFor();
-  // Another caller reports the calls to stock, so its own alarm can begin a second later.
-  await page.getByRole('article', { name: 'stock' }).getByText(/calls to stock fail/).waitFor();
+  const stock = page.getByRole('article', { name: 'stock' });
+  await stock.getByText(/stock changed to v4 100%, in a switch/).waitFor();
   assert.equal(await page.getByRole('article').first().getAttribute('aria-label'), 'stock');
-  await front.getByRole('button', { name: /Roll back.*v4/ }).click();
+  assert.equal(await front.getByRole('button').count(), 0);
+  await page.getByRole('table', { name: 'Changes' }).getByRole('row', { name: /^stock Switch/ }).waitFor();
+  await stock.getByRole('button', { name: /Roll back.*v4/ }).click();
   await page.getByRole('dialog').getByText(/stock/).first().waitFor();
 });

@@ -21,7 +21,8 @@ pub(super) fn rate(status: &DescribeResponse) -> f64 {
     status.totals.unwrap_or_default().calls as f64 / seconds.max(1.0)
 }
 
-pub(super) fn of(status: &DescribeResponse, metrics: Option<&InspectMetricsResponse>) -> String {
+/// `None` if a rollout would see no calls.
+pub(super) fn describe(status: &DescribeResponse, metrics: Option<&InspectMetricsResponse>) -> Option<String> {
     let (totals, rate) = (status.totals.unwrap_or_default(), rate(status));
     let mut signals = Vec::new();
     if totals.calls > 0 && !totals.is_scraped {
@@ -44,13 +45,13 @@ pub(super) fn of(status: &DescribeResponse, metrics: Option<&InspectMetricsRespo
         }
     }
     if !signals.contains(&"failures") {
-        return "It would see no calls now, so it would be held at its first step".to_owned();
+        return None;
     }
     let judged = format!("It would judge {} and restarts", signals.join(", "));
     if rate == 0.0 {
-        return format!(
+        return Some(format!(
             "{judged}. The default plan takes at least 15 minutes. The rate of calls is known only when it runs"
-        );
+        ));
     }
     let bake_minutes = BAKE_MINUTES.max(2.0 * BAKE_CALLS_MIN / rate / 60.0);
     let time = format!(
@@ -59,9 +60,9 @@ pub(super) fn of(status: &DescribeResponse, metrics: Option<&InspectMetricsRespo
         OTHER_MINUTES + bake_minutes
     );
     if rate < PROOF_RATE {
-        return format!(
+        return Some(format!(
             "{judged}. {time}, but with so few calls a small fault can ship. A longer --bake helps"
-        );
+        ));
     }
-    format!("{judged}. {time}")
+    Some(format!("{judged}. {time}"))
 }

@@ -34,14 +34,9 @@ pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
 
 /// An alarm has its own advice.
 pub(super) fn of_alarm(name: &'static str, alarm: &Alarm) -> Check {
-    let text = alarm.to_string();
-    let advice = text
-        .strip_prefix(&alarm.message)
-        .unwrap_or_default()
-        .trim_start_matches(['.', ':', ' ']);
     match alarm.severity() {
-        Severity::Warning => Check::warning(name, &alarm.message, advice),
-        _ => Check::failed(name, &alarm.message, advice),
+        Severity::Warning => Check::warning(name, alarm.problem(), alarm.next_step()),
+        _ => Check::failed(name, alarm.problem(), alarm.next_step()),
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
 use trimtab_proto::v1::{
-    AllowedNamespace, DescribeResponse, FallbackPolicy, InspectMetricsRequest,
+    AllowedNamespace, DescribeResponse, FallbackPolicy, GroupState, InstanceDetail, InspectMetricsRequest,
     InspectMetricsResponse, InstanceStatus, ListSourcesResponse, QueryResult,
 };
 use trimtab_proto::{link, metrics_endpoint, urgency};
@@ -60,6 +60,43 @@ pub(super) async fn inspect(
     }
 }
 
+/// Lets a replica read the metrics of one ready instance of each release that can get calls. The
+/// release of `inspected` was read already.
+pub(super) async fn other_releases(
+    admin: &AdminClient,
+    status: &DescribeResponse,
+    inspected: &InspectMetricsResponse,
+) -> Result<Vec<Check>, CliError> {
+    let mut checks = Vec::new();
+    for group in &status.groups {
+        let is_release = matches!(group.state(), GroupState::Active | GroupState::Dark);
+        if !is_release || group.name == inspected.group {
+            continue;
+        }
+
+        let mut instances = status.instances.iter().map(InstanceDetail::instance);
+        let Some(instance) = instances
+            .find(|instance| instance.group == group.name && instance.status() == InstanceStatus::Ready)
+        else {
+            continue;
+        };
+
+        let request = InspectMetricsRequest {
+            service: status.service.clone(),
+            instance_id: instance.id.clone(),
+            ..InspectMetricsRequest::default()
+        };
+        match inspect(admin, status, &request).await? {
+            Metrics::Found(found) => {
+                let message = format!("those of {} can be read at {}", found.group, found.endpoint);
+                checks.push(Check::passed("metrics", message));
+            }
+            unread => checks.extend(of_metrics(&unread)),
+        }
+    }
+    Ok(checks)
+}
+
 /// Lets a replica run its PromQL queries for a service.
 pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Check>, CliError> {
     const NAME: &str = "queries";
@@ -76,10 +113,8 @@ pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Ch
         .into_iter()
         .map(|query| match query.result() {
             QueryResult::Usable => Check::passed(NAME, query.message),
-            QueryResult::Failed => Check::failed(NAME, query.message, ""),
-            QueryResult::Empty | QueryResult::Unspecified => {
-                Check::warning(NAME, query.message, "")
-            }
+            QueryResult::Failed | QueryResult::Unanswered => Check::failed(NAME, query.message, ""),
+            QueryResult::Empty | QueryResult::Unspecified => Check::warning(NAME, query.message, ""),
         });
     Ok(checks.collect())
 }

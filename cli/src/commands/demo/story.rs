@@ -126,11 +126,11 @@ impl Story<'_> {
                 &options(),
             )
             .await?;
-        let alarm = until("an alarm with a cause", async || {
-            let alarms = admin.describe(FRONTEND).await?.alarms;
-            Ok(alarms
-                .into_iter()
-                .find(|alarm| alarm.likely_cause == CATALOG))
+        let alarm = until("the alarm of the cause", async || {
+            let alarms = admin.describe(CATALOG).await?.alarms;
+            Ok(alarms.into_iter().find(|alarm| {
+                alarm.action.is_some() && alarm.affected.iter().any(|name| name == FRONTEND)
+            }))
         })
         .await?;
         self.screen.say(&format!("The alarm: {alarm}"));

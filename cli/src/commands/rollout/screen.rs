@@ -11,6 +11,8 @@ use crate::output::rollout::{
 };
 use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
 
+use self::analysis::Detail;
+
 pub(super) mod analysis;
 
 /// The JSON has all the output that the rollout keeps.
@@ -18,6 +20,10 @@ const OUTPUT_LINES_MAX: usize = 10;
 
 /// `uses_tls`: this command does.
 pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
+    with_detail(rollout, uses_tls, Detail::Deciding)
+}
+
+pub(super) fn with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> String {
     let mut text = headline(rollout);
     let author = author(uses_tls, &rollout.identity, &rollout.actor, &rollout.reason);
     let started = format!("started {}{author}", format_age(rollout.started_at()));
@@ -28,7 +34,7 @@ pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
     );
     text += &steps(rollout);
     for target in &rollout.targets {
-        text += &analysis::text(rollout, target);
+        text += &analysis::text(rollout, target, detail);
     }
     if !rollout.check_output.trim().is_empty() {
         let _ = writeln!(
@@ -237,18 +243,38 @@ mod tests {
 catalog: v42 at 25%, next 50% in 18 s
 rollout 8790: started 3 min ago by anna: release 42
 steps: 1% 5% [25%] 50% 90% 100%
-SIGNAL    ANSWER      AT 25%          v42    v41  THRESHOLD
-failures  passes      failed calls  0.12%  0.09%      0.20%
-latency   passes      mean          21 ms  20 ms      40 ms
-                      p95           58 ms  54 ms      81 ms
-service   not judged
-service: there is no baseline
+passes: failures, latency
+not judged: service
 evidence: 0% of a proof that the release fails more. A proof rolls it back
 rollback: v41 can take all calls
   trimtab rollout pause catalog v42  to stay at this step
   trimtab rollout abort catalog v42  to go back
 "
         );
+    }
+
+    #[test]
+    fn all_signals_have_their_values_and_the_service_has_its_own_columns() {
+        let shown = with_detail(&rollout(), false, Detail::All);
+        let tables = "\
+SIGNAL    ANSWER  AT 25%          v42    v41  THRESHOLD
+failures  passes  failed calls  0.12%  0.09%      0.20%
+latency   passes  mean          21 ms  20 ms      40 ms
+                  p95           58 ms  54 ms      81 ms
+SIGNAL   ANSWER      AT 25%  ALL CALLS  BASELINE  THRESHOLD
+service  not judged
+service: there is no baseline
+";
+        let shown = anstream::adapter::strip_str(&shown).to_string();
+        assert!(shown.contains(tables), "{shown}");
+    }
+
+    #[test]
+    fn step_that_waits_shows_no_countdown() {
+        let mut waiting = rollout();
+        waiting.message = "v42 is slow".into();
+        let shown = plain(&waiting);
+        assert!(shown.starts_with("catalog: v42 waits at 25%: v42 is slow\n"), "{shown}");
     }
 
     #[test]

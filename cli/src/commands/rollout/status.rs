@@ -8,6 +8,7 @@ use trimtab_client::Error;
 use trimtab_proto::v1::{GetRolloutResponse, ListRolloutsResponse, Rollout};
 
 use super::screen;
+use super::screen::analysis::Detail;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::format::format_age;
@@ -27,6 +28,10 @@ pub(super) struct StatusArgs {
     #[arg(long)]
     list: bool,
 
+    /// Show the values of all signals, also of those that pass or are not judged
+    #[arg(long)]
+    all_signals: bool,
+
     /// Repeat every second, until Ctrl-C
     #[arg(long)]
     watch: bool,
@@ -42,7 +47,8 @@ enum Shown {
 
 pub(super) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
     let look = async |admin: &AdminClient| look(args, admin).await;
-    let text = |shown: &Shown| shown.text(context.uses_tls);
+    let detail = if args.all_signals { Detail::All } else { Detail::Deciding };
+    let text = |shown: &Shown| shown.text(context.uses_tls, detail);
     if args.watch {
         return repeat::every_second(context, look, text).await;
     }
@@ -60,9 +66,9 @@ async fn look(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
 }
 
 impl Shown {
-    fn text(&self, uses_tls: bool) -> String {
+    fn text(&self, uses_tls: bool, detail: Detail) -> String {
         let (possibly_stale, text) = match self {
-            Self::One(one) => (one.possibly_stale, screen::text(one.rollout(), uses_tls)),
+            Self::One(one) => (one.possibly_stale, screen::with_detail(one.rollout(), uses_tls, detail)),
             Self::List(list) => (list.possibly_stale, list_text(&list.rollouts)),
         };
         if possibly_stale {

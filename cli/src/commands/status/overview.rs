@@ -55,10 +55,12 @@ impl Listing {
             text.push_str(line);
             let rollout = status.rollout.as_ref().filter(|rollout| is_recent(rollout));
             text.extend(rollout.map(|rollout| rollout_line("  ", rollout)));
-            let shown = status.alarms.iter().take(ALARMS_SHOWN);
-            text.extend(shown.map(|alarm| alarm::text("  ", alarm)));
-            if status.alarms.len() > ALARMS_SHOWN {
-                let more = format!("{} more:", status.alarms.len() - ALARMS_SHOWN);
+
+            // The row of a symptom has its failures, and is below the alarm of its cause.
+            let alarms: Vec<_> = status.alarms.iter().filter(|alarm| alarm.likely_cause.is_empty()).collect();
+            text.extend(alarms.iter().take(ALARMS_SHOWN).map(|alarm| alarm::text("  ", alarm)));
+            if alarms.len() > ALARMS_SHOWN {
+                let more = format!("{} more:", alarms.len() - ALARMS_SHOWN);
                 let command = format!("trimtab status {}", status.service);
                 text.push_str(&with_command("  and", PLAIN, &more, &command));
             }

@@ -1,9 +1,11 @@
 // Places the services of the map in columns, from callers on the left to their dependencies on the right.
+// A narrow window has the callers at the top.
 
 import { Graph, layout } from '../dagre.js';
 
 /** In pixels. */
 export const NODE = { width: 196, height: 84 };
+const NARROW = 860;
 const LABEL = { width: 58, height: 20, labelpos: 'c' };
 
 /** @typedef {{x: number, y: number}} Point */
@@ -17,9 +19,10 @@ let last = { key: '', graph: new Graph() };
  */
 export function place(names, edges) {
   const [nodes, pairs] = [names.toSorted(), edges.map(({ from, to }) => [from, to]).sort()];
-  const key = JSON.stringify([nodes, pairs]);
+  const rankdir = innerWidth < NARROW ? 'TB' : 'LR';
+  const key = JSON.stringify([nodes, pairs, rankdir]);
   if (key !== last.key) {
-    const graph = new Graph().setGraph({ rankdir: 'LR', nodesep: 18, ranksep: 44, edgesep: 8, marginx: 18, marginy: 18 });
+    const graph = new Graph().setGraph({ rankdir, nodesep: 18, ranksep: 44, edgesep: 8, marginx: 18, marginy: 18 });
     for (const name of nodes) graph.setNode(name, { ...NODE });
     for (const [from, to] of pairs) graph.setEdge(from, to, { ...LABEL });
     layout(graph);

@@ -88,7 +88,7 @@ function charts(service, recording, changes, rangeMs) {
   ];
   return [
     h('div.charts', cursorControl(scene),
-      callsChart(scene, [overlay, markLabels(scene)]), failuresChart(scene, overlay), latencyChart(scene, overlay),
+      failuresChart(scene, [overlay, markLabels(scene)]), callsChart(scene, overlay), latencyChart(scene, overlay),
       timeAxis(scene)),
     h('p.caption', {}, caption(scene, windowMs)),
   ];

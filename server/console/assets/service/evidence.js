@@ -69,11 +69,30 @@ function evidence({ evidence_percent: against, targets, plan }) {
 /** @param {Rollout} rollout */
 function comparison({ targets: [{ service, canary, controls, analysis }], message }) {
   if (!analysis) return null;
+  const step = `At ${share(analysis.basis_points)}`;
   const releases = [groupName(service, canary), controls.map((name) => groupName(service, name))];
-  const headings = [`At ${share(analysis.basis_points)}`, ...releases, 'Threshold'];
-  return h('table.comparison', { 'aria-label': 'Canary and control' },
-    h('thead', {}, h('tr', {}, headings.map((heading) => h('th', { scope: 'col' }, heading)))),
-    analysis.signals.map((signal) => signalRows(signal, message)));
+  // The values of the whole service belong to no release, so they have columns of their own.
+  const tables = (/** @type {SignalResult[]} */ signals) => [
+    signalTable('Canary and control', [step, ...releases], signals.filter(({ name }) => name !== 'service'), message),
+    signalTable('Service and baseline', [step, 'All calls', 'Baseline'], signals.filter(({ name }) => name === 'service'), message),
+  ];
+
+  const withAnswer = (/** @type {string} */ wanted) => analysis.signals.filter(({ answer }) => answer === wanted);
+  const [passed, unjudged] = [withAnswer('passes'), withAnswer('not_judged')];
+  const settled = [...passed, ...unjudged];
+  const names = (/** @type {SignalResult[]} */ signals) => signals.map(({ name }) => name).join(', ');
+  return h('div', {},
+    tables(analysis.signals.filter((signal) => !settled.includes(signal))),
+    passed.length > 0 && h('p', {}, `Passes: ${names(passed)}`),
+    unjudged.length > 0 && h('p.muted', {}, `Not judged: ${names(unjudged)}`),
+    settled.length > 0 && h('details', { key: 'settled' }, h('summary', {}, 'Their values'), tables(settled)));
+}
+
+/** @type {(name: string, headings: Child[], signals: SignalResult[], shown: string) => Child} */
+function signalTable(name, headings, signals, shown) {
+  return signals.length > 0 && h('table.comparison', { key: name, 'aria-label': name },
+    h('thead', {}, h('tr', {}, [...headings, 'Threshold'].map((heading) => h('th', { scope: 'col' }, heading)))),
+    signals.map((signal) => signalRows(signal, shown)));
 }
 
 /** @type {(signal: SignalResult, shown: string) => Child} */
@@ -83,8 +102,6 @@ function signalRows({ name, answer, message, metrics }, shown) {
       h('th', { scope: 'rowgroup' }, label(name)),
       h('td', { colspan: '3' }, badge(TONES[answer] ?? 'plain', label(answer)))),
     metrics.map(metricRow),
-    name === 'service' && metrics.length > 0 &&
-      h('tr', {}, h('td.reason', { colspan: '4' }, 'These columns show both releases together, and their baseline.')),
     !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message))));
 }
 

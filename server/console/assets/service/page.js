@@ -9,8 +9,10 @@ import { ROOT, get, servicePath } from '../api.js';
 import { prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
 import { count, percent, rate, ratio } from '../format.js';
+import { assignColours } from '../groups.js';
 import { empty, facts, notice } from '../parts.js';
 import { Polled } from '../polled.js';
+import { isLive } from '../rollout.js';
 import { Stream } from '../stream.js';
 import { callersTab } from './callers.js';
 import { chartsCard } from './charts.js';
@@ -43,13 +45,16 @@ export function servicePage(service) {
 
   /** @param {DescribeResponse} status */
   const content = (status) => {
+    assignColours(status);
     const changes = history.poll(`${status.revision} ${status.rollout?.state}`)?.changes ?? [];
+    const traffic = h('div', { key: 'traffic' }, trafficCard(status, changes));
+    const evidence = h('div.beside', { key: 'evidence' }, status.rollout && rolloutCard(status.rollout, status.alarms.length > 0), charts(changes));
     return [
       status.alarms.length > 0 && h('div.card.problem', {}, alarmList(status.alarms)),
       warnings(status.warnings),
       status.totals?.is_scraped && notice('info', 'Callers report nothing, so these calls are from the metrics of the instances.'),
-      trafficCard(status, changes),
-      h('div.beside', {}, status.rollout && rolloutCard(status.rollout, status.alarms.length > 0), charts(changes)),
+      // During a rollout, its verdict and the chart of failures belong on the first screen.
+      status.rollout && isLive(status.rollout) ? [evidence, traffic] : [traffic, evidence],
       tabs(status, [
         { id: 'instances', name: 'Instances', total: status.totals?.instances, view: instances },
         { id: 'callers', name: 'Callers', total: status.callers, view: callers },

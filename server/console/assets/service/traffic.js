@@ -8,7 +8,7 @@ import { h } from '../dom.js';
 import {
   NOTHING, WHOLE, count, duration, label, latency, percent, plural, rate, ratio, ruleText, share, weights,
 } from '../format.js';
-import { colour, groupName } from '../groups.js';
+import { colour, groupName, isInUse } from '../groups.js';
 import { card, empty, facts, notice } from '../parts.js';
 import { isBake, isLive } from '../rollout.js';
 
@@ -26,13 +26,18 @@ export function trafficCard(status, changes) {
   const { groups, fallback_route: fallback, no_instance_calls: lost } = status;
   if (groups.length === 0) return card('Traffic', null, empty('No groups', h('p', {}, 'No instance is registered.')));
   const newest = newestRelease(status, changes);
-  const rows = groups.map((group) => row(status, group, group.name === newest));
+  const shown = groups.some(isInUse) ? groups.filter(isInUse) : groups;
+  const folded = groups.filter((group) => !shown.includes(group));
+  const rows = shown.map((group) => row(status, group, group.name === newest));
   return card('Traffic', h('span.muted', {}, observation(status)),
     fallback && notice('warn', `Callers use the route that instances reported: ${weights(fallback)}.`),
     lost > 0 && notice('bad', `${plural(lost, 'call')} found no instance.`),
     groups.map((group) => cause(status, group)),
     groups.map((group) => directCalls(status, group)),
-    h('div.flow', {}, callers(status), lines(status), h('ul.flow-groups', {}, rows)));
+    h('div.flow', {}, callers(status), lines({ ...status, groups: shown }), h('ul.flow-groups', {}, rows)),
+    folded.length > 0 && h('details.folded', {},
+      h('summary', {}, `${plural(folded.length, 'release')} without instances`),
+      h('p.muted', {}, folded.map(({ name, state }) => `${name} (${label(state).toLowerCase()})`).join(', '))));
 }
 
 /**

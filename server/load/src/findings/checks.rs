@@ -61,7 +61,7 @@ impl Calls<'_> {
         self.service.findings(
             fault,
             |loads| check(Calls { loads, ..*self }),
-            |finding| &mut finding.message,
+            |finding| &mut finding.details,
         )
     }
 
@@ -101,11 +101,13 @@ impl Calls<'_> {
         if fault != Fault::Failure && (is_of_one_user || may_be_of_one_user) {
             return None;
         }
+        let mut details = Vec::new();
         if is_of_one_user {
-            message += ". One sticky user can be the cause";
+            details.push("One sticky user can be the cause".to_owned());
         }
 
         Some(Finding {
+            details,
             better: Some(better.clone()),
             suspect: Some(group.clone()),
             ..Finding::new(Subject::Faults(group.clone(), fault), message)
@@ -248,7 +250,7 @@ impl Calls<'_> {
         }
 
         Some(Finding {
-            suspect: self.only_release(),
+            only_release: self.only_release(),
             ..Finding::new(Subject::Service, message)
         })
     }
@@ -266,6 +268,8 @@ impl Finding {
         Self {
             subject,
             message,
+            details: Vec::new(),
+            only_release: None,
             better: None,
             suspect: None,
             is_recent: true,

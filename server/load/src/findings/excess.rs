@@ -161,7 +161,7 @@ impl Calls<'_> {
         let threshold = 100.0 * excess.threshold.unwrap_or_default();
 
         let (better, suspect) = match &subject {
-            Subject::Service => (None, self.only_release()),
+            Subject::Service | Subject::Instance(..) => (None, None),
             Subject::Faults(group, fault) => {
                 let diagnosis = Diagnosis::of(self.view, self.service, *fault);
                 let better = self.fewest_faults(group, &diagnosis);
@@ -172,10 +172,11 @@ impl Calls<'_> {
                 let better = self.lowest_median(group).map(|(other, _)| other);
                 (better, self.before_switch_to(group).map(|_| group.clone()))
             }
-            Subject::Instance(..) => (None, None),
         };
         Finding {
-            message: format!("{found}{when}. That is not yet clearly below {threshold:.1}%"),
+            message: format!("{found}{when}"),
+            details: vec![format!("That is not yet clearly below {threshold:.1}%")],
+            only_release: self.only_release().filter(|_| subject == Subject::Service),
             better: better.cloned(),
             suspect,
             is_recent: false,

@@ -5,6 +5,7 @@
     reason = "what a test sets up must succeed; clippy knows test functions only"
 )]
 
+mod causes;
 mod service;
 
 use trimtab_load::findings::Kind;

@@ -15,7 +15,7 @@ use crate::model::command::{RollbackTarget, Undo};
 use crate::model::group::{Group, GroupState, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::name::{GroupName, ServiceName};
-use crate::model::rejection::{NoWayBack, Rejection};
+use crate::model::rejection::{NoWayBack, Rejection, TooFewReady};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, shares};
 use crate::model::service::rollback_point::LastRaise;
@@ -37,22 +37,40 @@ struct Earlier {
 impl Registry {
     /// The groups of a service whose rollback would be accepted and would change something. The
     /// only release of a service is not among them, and neither is one that a newer one replaces.
-    pub fn revocable_groups(&self, name: &ServiceName) -> Vec<GroupName> {
-        let found = self.current(name, None).ok();
-        let Some((service, current)) = found.filter(|(service, _)| service.groups().count() > 1)
-        else {
-            return Vec::new();
+    ///
+    /// Each has the group that could not carry its calls then, if there is one. As in a rollout,
+    /// three quarters of the needed capacity are enough.
+    pub fn revocable_groups(&self, name: &ServiceName) -> BTreeMap<GroupName, Option<TooFewReady>> {
+        let mut revocable = BTreeMap::new();
+        let Ok((service, current)) = self.current(name, None) else {
+            return revocable;
         };
-        let is_revocable = |group: &GroupName| {
+        if service.groups().count() < 2 {
+            return revocable;
+        }
+
+        let tallies = service.tally();
+        let guard = CapacityGuard::new(service, current, &tallies);
+        for group in service.groups() {
             let asked = RollbackTarget {
                 service: name.clone(),
-                undo: Undo::Group(Some(group.clone())),
+                undo: Undo::Group(Some(group.name.clone())),
                 expected: None,
             };
-            plan(service, current, &asked, false).is_ok_and(|planned| planned.new.is_some())
-        };
-        let groups = service.groups().map(|group| group.name.clone());
-        groups.filter(is_revocable).collect()
+            let Ok(Planned { new: Some(new), .. }) = plan(service, current, &asked, false) else {
+                continue;
+            };
+
+            let too_small = new
+                .route
+                .weights
+                .iter()
+                .filter(|(gaining, weight)| *weight > current.weights.get(gaining))
+                .filter_map(|(gaining, weight)| guard.shortage(gaining, weight, None, false))
+                .find(|shortage| !shortage.has_three_quarters());
+            revocable.insert(group.name.clone(), too_small);
+        }
+        revocable
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use trimtab_load::causes::Troubled;
 use trimtab_load::dependencies::{Calls, Dependencies, Source};
 use trimtab_load::history::History;
 use trimtab_load::load::{LOAD_WINDOW, Load};
@@ -92,6 +93,8 @@ pub(crate) struct World {
     pub(crate) reports_unreachable: bool,
     /// Whether callers prove which service they belong to.
     pub(crate) are_callers_verified: bool,
+    /// The services that have an alarm.
+    pub(crate) troubled: Troubled,
     pub(crate) canary: Release,
     pub(crate) control: Release,
     /// The part of all calls that also fail, by the share of the canary.
@@ -153,6 +156,7 @@ impl World {
             reports_latencies: true,
             reports_unreachable: false,
             are_callers_verified: true,
+            troubled: Troubled::new(),
             canary: HEALTHY,
             control: HEALTHY,
             seconds: 0,
@@ -235,7 +239,7 @@ impl World {
         let is_due = !self.controller.tick(&registry, &self.history).is_empty();
         let poll = if is_due { self.poll() } else { Poll::default() };
         self.teardowns.clear();
-        for decision in self.controller.judge(&registry, &poll, self.log.now_ms) {
+        for decision in self.controller.judge(&registry, &poll, &self.troubled, self.log.now_ms) {
             match decision {
                 Decision::Move(command) => self.log.apply(&Command::MoveRollout(command)),
                 Decision::TearDown { group, .. } => self.teardowns.push(group.to_string()),

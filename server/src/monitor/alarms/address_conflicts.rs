@@ -29,7 +29,7 @@ fn of_conflict(conflict: &AddressConflict) -> Option<Alarm> {
     let (address, id) = (&conflict.address, other.id());
     let message = format!(
         "several processes registered address {address}: instance {id} of {service} {} and \
-         instance {} of {correct_service} {}. Calls to {id} may reach the other one",
+         instance {} of {correct_service} {}",
         other.group(),
         correct.id(),
         correct.group(),
@@ -41,6 +41,7 @@ fn of_conflict(conflict: &AddressConflict) -> Option<Alarm> {
     let action = drain.filter(|_| correct.may_take_address());
     let or = if action.is_some() { ", or" } else { "" };
     Some(Alarm {
+        details: vec![format!("Calls to {id} may reach the other one")],
         advice: format!("Stop the process that does not listen there{or}"),
         action,
         ..alarm(AlarmKind::InstanceConflict, message)
@@ -54,8 +55,7 @@ fn of_claim(claim: &UnprovenClaim) -> Alarm {
     let (id, later_id) = (earlier.id(), later.id());
     let message = format!(
         "{} registered instance {later_id} of {later_service} {} at {}, the address of instance \
-         {id} of {service} {}. Nothing proves that it has this address now, for example because \
-         of NAT. Calls to one may reach the other",
+         {id} of {service} {}",
         later.registered_by(),
         later.group(),
         later.address(),
@@ -79,6 +79,8 @@ fn of_claim(claim: &UnprovenClaim) -> Alarm {
         )
     };
     Alarm {
+        details: vec![
+"Nothing proves that it has this address now, for example because of NAT".to_owned(), "Calls to one may reach the other".to_owned()],
         advice,
         action: drain,
         ..alarm(AlarmKind::InstanceConflict, message)

@@ -22,9 +22,10 @@ const SHARE_TOLERANCE: f64 = 0.01;
 /// The alarm for a finding. `rollback_advice` removes the advice to roll back where the
 /// registry knows better.
 pub(crate) fn of_finding(service: &ServiceName, finding: Finding) -> Alarm {
-    let group = finding.subject.group().or(finding.suspect.as_ref());
+    let group = finding.subject.group().or(finding.only_release.as_ref());
     let mut raised = Alarm {
         group: group.map(ToString::to_string).unwrap_or_default(),
+        details: finding.details,
         ..alarm(alarm_kind(finding.subject.kind()), finding.message)
     };
 

@@ -1,53 +1,160 @@
-//! Adds the likely cause to the alarms about failed calls (pure).
+//! Joins the alarms of several services to one incident, with a cause and its symptoms (pure).
+//!
+//! Only the alarms of a service give advice about that service. A symptom just names its cause.
 
-use trimtab_load::causes::FailingDependencies;
-use trimtab_proto::v1::{AlarmKind, DescribeResponse};
-use trimtab_registry::notice::Verb;
+use std::collections::{BTreeMap, BTreeSet};
+
+use trimtab_load::causes::{FailedCalls, LikelyCause, RecentChange, Trouble, Troubled};
+use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse};
+use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
 
-use super::action;
+/// The most affected services that an alarm lists.
+const AFFECTED_MAX: usize = 20;
 
-/// If the cause is a release, its rollback replaces the advice about the service itself,
-/// unless a change of that service is the better suspect.
-pub(in crate::monitor) fn add(
-    described: &mut DescribeResponse,
-    failing: &FailingDependencies,
-    registry: &Registry,
+/// The most changes that an alarm lists.
+const CHANGES_MAX: usize = 5;
+
+/// The incidents among some services.
+pub(in crate::monitor) struct Incidents {
+    troubled: Troubled,
+    /// By symptom.
+    causes: BTreeMap<ServiceName, LikelyCause>,
+}
+
+/// The services that have an alarm about their calls or instances. Of two descriptions of one
+/// service, the later one counts. An alarm without a start counts as new.
+pub(in crate::monitor) fn troubled<'a>(
+    services: impl IntoIterator<Item = &'a DescribeResponse>,
     now_ms: u64,
-) {
-    let has = |kind| described.alarms.iter().any(|alarm| alarm.kind() == kind);
-    // Releases share their dependencies. So if only one release fails, it is the better suspect.
-    if !has(AlarmKind::CallsFail) || has(AlarmKind::ReleaseFails) {
-        return;
-    }
-    let errors = described.totals.unwrap_or_default().errors;
-    let service = described.service.parse().ok();
-    let Some(cause) =
-        service.and_then(|service| failing.cause_of(registry, &service, errors, now_ms))
-    else {
-        return;
-    };
-    let revocable = registry.revocable_groups(&cause.service);
-    let suspect = cause
-        .change
-        .as_ref()
-        .filter(|change| change.weight.is_some() && revocable.contains(&change.group));
-    for alarm in described
-        .alarms
-        .iter_mut()
-        .filter(|alarm| alarm.kind() == AlarmKind::CallsFail)
-    {
-        alarm.message = format!("{}. {cause}", alarm.message);
-        alarm.likely_cause = cause.service.to_string();
-        if cause.follows_own_change && alarm.action.is_some() {
+) -> Troubled {
+    let mut troubled = Troubled::new();
+    for service in services {
+        let Ok(name) = ServiceName::parse(&service.service) else {
             continue;
+        };
+        match trouble(service, now_ms) {
+            Some(trouble) => troubled.insert(name, trouble),
+            None => troubled.remove(&name),
+        };
+    }
+    troubled
+}
+
+fn trouble(service: &DescribeResponse, now_ms: u64) -> Option<Trouble> {
+    let start_ms = |alarm: &Alarm| {
+        let seconds = alarm.since.and_then(|since| u64::try_from(since.seconds).ok());
+        seconds.map_or(now_ms, |seconds| seconds.saturating_mul(1_000))
+    };
+    let since_ms = service.alarms.iter().filter(|alarm| is_trouble(alarm)).map(start_ms).min()?;
+
+    // Releases share their dependencies. So if only one release fails, it is the better suspect.
+    let has_own_cause = service
+        .alarms
+        .iter()
+        .any(|alarm| matches!(alarm.kind(), AlarmKind::ReleaseFails | AlarmKind::ServiceDown));
+    Some(Trouble {
+        since_ms,
+        errors: service.totals.unwrap_or_default().errors,
+        has_own_cause,
+    })
+}
+
+pub(in crate::monitor) fn is_trouble(alarm: &Alarm) -> bool {
+    matches!(
+        alarm.kind(),
+        AlarmKind::ServiceDown
+            | AlarmKind::GroupDown
+            | AlarmKind::FailedOver
+            | AlarmKind::TooFewInstances
+            | AlarmKind::InstancesSuspect
+            | AlarmKind::CallsFail
+            | AlarmKind::ReleaseFails
+            | AlarmKind::InstanceFails
+    )
+}
+
+impl Incidents {
+    /// Of two descriptions of one service, the later one counts.
+    pub(in crate::monitor) fn find<'a>(
+        services: impl Iterator<Item = &'a DescribeResponse> + Clone,
+        failed_calls: &FailedCalls,
+        now_ms: u64,
+    ) -> Self {
+        let troubled = troubled(services.clone(), now_ms);
+        let failing: BTreeSet<&str> = services
+            .filter(|service| service.alarms.iter().any(|alarm| alarm.kind() == AlarmKind::CallsFail))
+            .map(|service| service.service.as_str())
+            .collect();
+
+        let mut causes = BTreeMap::new();
+        for (name, trouble) in &troubled {
+            if failing.contains(name.as_str())
+                && !trouble.has_own_cause
+                && let Some(cause) = failed_calls.cause_of(name, trouble.errors, &troubled)
+            {
+                causes.insert(name.clone(), cause);
+            }
         }
-        if let Some(change) = suspect {
-            alarm.advice = format!("To take {} {} back", cause.service, change.group);
-            alarm.action = action(Verb::Rollback, &cause.service, change.group.as_str());
-        } else if cause.change.is_some() || alarm.action.is_none() {
-            alarm.advice = format!("To look at {}", cause.service);
-            alarm.action = action(Verb::Status, &cause.service, "");
+        Self { troubled, causes }
+    }
+
+    /// Lets the alarm of a symptom name its cause. Any other service with such an alarm gets its
+    /// affected services, and the recent changes of all of them.
+    pub(in crate::monitor) fn explain(
+        &self,
+        service: &mut DescribeResponse,
+        registry: &Registry,
+        now_ms: u64,
+    ) {
+        let name = ServiceName::parse(&service.service).ok();
+        let Some((name, trouble)) = name.and_then(|name| self.troubled.get_key_value(&name)) else {
+            return;
+        };
+
+        if let Some(cause) = self.causes.get(name) {
+            for alarm in &mut service.alarms {
+                if alarm.kind() == AlarmKind::CallsFail {
+                    point_to(cause, alarm);
+                }
+            }
+            return;
+        }
+
+        let affected: Vec<&ServiceName> = self
+            .causes
+            .iter()
+            .filter(|(_, cause)| cause.service == *name)
+            .map(|(symptom, _)| symptom)
+            .collect();
+        let changes = std::iter::once(name)
+            .chain(affected.iter().copied())
+            .filter_map(|changed| RecentChange::newest(registry, changed, trouble.since_ms, now_ms))
+            .take(CHANGES_MAX);
+
+        if let Some(first) = service.alarms.iter_mut().find(|alarm| is_trouble(alarm)) {
+            add_affected(&affected, first);
+            first.details.extend(changes.map(|change| change.to_string()));
         }
     }
+}
+
+fn point_to(cause: &LikelyCause, symptom: &mut Alarm) {
+    symptom.likely_cause = cause.service.to_string();
+    symptom.details = vec![cause.to_string()];
+    symptom.advice.clear();
+    symptom.action = None;
+}
+
+fn add_affected(affected: &[&ServiceName], alarm: &mut Alarm) {
+    if affected.is_empty() {
+        return;
+    }
+    alarm.affected = affected.iter().take(AFFECTED_MAX).map(ToString::to_string).collect();
+
+    let mut sentence = format!("This affects {}", alarm.affected.join(", "));
+    if affected.len() > AFFECTED_MAX {
+        sentence += &format!(" and {} more", affected.len() - AFFECTED_MAX);
+    }
+    alarm.details.push(sentence);
 }

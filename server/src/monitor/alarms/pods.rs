@@ -40,9 +40,10 @@ fn without_pods(view: &ServiceView) -> Alarm {
     Alarm {
         advice: "Start its Pods. If it was deleted".to_owned(),
         action: command(format!("trimtab forget {service}")),
+        details: vec!["Each call would fail".to_owned()],
         ..alarm(
             AlarmKind::GroupDown,
-            format!("{service} has no Pods, and no caller reports a call. Each call would fail"),
+            format!("{service} has no Pods, and no caller reports a call"),
         )
     }
 }
@@ -58,7 +59,7 @@ fn advise_revert(raised: &mut Alarm, view: &ServiceView) {
         (origin.workload.as_str().starts_with("rollout/")).then_some((pod.group(), origin))
     });
     if let Some((group, origin)) = of_argo {
-        raised.message += &format!(". No rollout has judged {group}");
+        raised.details.push(format!("No rollout has judged {group}"));
         raised.advice = format!("Revert the last commit of {origin}");
         raised.action = None;
     }
@@ -88,9 +89,10 @@ fn advise_undo(raised: &mut Alarm, view: &ServiceView) {
 fn bypass(view: &ServiceView) -> Option<Alarm> {
     let message = view.instances.iter().find_map(|instance| {
         let (from, name) = (&instance.origin()?.from, quoted(instance.metadata().get(BYPASS_KEY)?));
-        Some(format!("the Service {name} in {from} selects Pods of several groups. Its calls ignore the weights, and also reach a dark or rolled-back release"))
+        Some(format!("the Service {name} in {from} selects Pods of several groups"))
     })?;
     Some(Alarm {
+        details: vec!["Its calls ignore the weights, and also reach a dark or rolled-back release".to_owned()],
         advice: "Point it at the gateway, or select only one group. If that is intended, give it the annotation trimtab/allow-bypass=true".to_owned(),
         ..alarm(AlarmKind::WeightsBypassed, message)
     })

@@ -7,8 +7,8 @@ use trimtab_registry::notice::Verb;
 use super::action;
 use crate::monitor::stored_state::StoredState;
 
-/// Corrects the advice to roll back a failing group, if that group is not a new release, or if its
-/// rollout was told to accept the change.
+/// Corrects the advice to roll back a failing group, if that group is not a new release, if its
+/// rollout was told to accept the change, or if the old release could not carry the calls.
 pub(super) fn correct(alarm: &mut Alarm, service: &ServiceName, stored: &StoredState) {
     let Some(rollback) = alarm.action.take_if(|action| action.kind() == ActionKind::Rollback) else {
         return;
@@ -35,10 +35,18 @@ pub(super) fn correct(alarm: &mut Alarm, service: &ServiceName, stored: &StoredS
             );
             alarm.action = action(Verb::RolloutStatus, service, "");
         }
-        None if stored.revocable.iter().any(|name| name.as_str() == group) => {
-            alarm.action = Some(rollback);
-        }
-        _ => alarm.advice.clear(),
+        None => match stored.revocable.iter().find(|(name, _)| name.as_str() == group) {
+            Some((_, None)) => alarm.action = Some(rollback),
+            Some((_, Some(small))) => {
+                alarm.advice = format!(
+                    "A rollback would overload {0}, which has {1} ready instances. Start more \
+                     instances of {0} first",
+                    small.group, small.ready
+                );
+            }
+            None => alarm.advice.clear(),
+        },
+        Some(_) => alarm.advice.clear(),
     }
 }
 

@@ -21,9 +21,10 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
     let (name, group) = (&canary.service, &canary.group);
     let mut alarms = Vec::new();
     if rollout.state == State::Held {
-        let (share, reason) = (percent(rollout.share()), &rollout.finding.message);
-        let message = format!("the rollout of {group} is held at {share}%: {reason}");
+        let share = percent(rollout.share());
+        let message = format!("the rollout of {group} is held at {share}%");
         alarms.push(Alarm {
+            details: vec![format!("The reason: {}", rollout.finding.message)],
             group: group.to_string(),
             since: Some(convert::timestamp(rollout.changed_at_ms)),
             advice: "To see its signals, and then promote or abort it".to_owned(),

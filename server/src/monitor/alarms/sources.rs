@@ -48,10 +48,9 @@ fn of_namespace(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Optio
             "Add it to sync.namespaces. If its Pods are gone",
         ),
     };
-    let message = format!(
-        "source {source} {cause}. Its {instances} instances stay as they were, and new ones get no calls"
-    );
+    let message = format!("source {source} {cause}");
     Some(Alarm {
+        details: vec![format!("Its {instances} instances stay as they were, and new ones get no calls")],
         advice: advice.to_owned(),
         action: command(format!("trimtab source remove {source}/{name}")),
         since: time.and_then(|time| since(now_ms, time)),
@@ -93,7 +92,7 @@ fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
             action: command(format!("trimtab source remove {name}")),
             ..alarm(
                 AlarmKind::SourceSilent,
-                format!("source {name} has been silent for {seconds} s. {effect}"),
+                format!("source {name} has been silent for {seconds} s"),
             )
         },
         problem => Alarm {
@@ -102,7 +101,7 @@ fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
             ..alarm(
                 AlarmKind::SourceSilent,
                 format!(
-                    "source {name} has not known its instances for {seconds} s: {}. {effect}",
+                    "source {name} has not known its instances for {seconds} s: {}",
                     quoted(problem)
                 ),
             )
@@ -110,6 +109,7 @@ fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
     };
     Some(Alarm {
         since: since(now_ms, time),
+        details: vec![effect],
         ..alarm
     })
 }

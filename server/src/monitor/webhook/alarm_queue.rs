@@ -6,9 +6,17 @@ use trimtab_proto::v1::{Alarm, AlarmKind, Severity};
 
 use super::event::{self, Event};
 use crate::monitor::alarm_tracker::{AlarmChange, AlarmKey, Change};
+use crate::monitor::alarms::causes;
 
 /// The time after the first failures by which the callers of all dependencies have reported.
 const CAUSE_KNOWN_MS: u64 = 3_000;
+
+/// A symptom ends within this time after its cause. Otherwise it is sent as an alarm of its own.
+const SYMPTOM_ENDS_MS: u64 = 20_000;
+
+/// After an election, callers and sources need this time to reach the new leader and to show their
+/// problems again.
+const ELECTION_SETTLES_MS: u64 = 60_000;
 
 /// The most events of one alarm that wait. An alarm can begin and end all the time.
 const QUEUED_MAX: usize = 8;
@@ -19,6 +27,25 @@ pub(super) struct AlarmQueue {
     waiting: BTreeMap<String, VecDeque<AlarmChange>>,
     /// The end of an alarm repeats what its begin has said, so that a receiver can match the two.
     sent: BTreeMap<String, Alarm>,
+    left_out: BTreeMap<String, LeftOut>,
+    /// The alarms from before the election, each with the time until which its end is not certain.
+    inherited: BTreeMap<String, u64>,
+}
+
+/// A symptom that is not sent, because its cause was.
+struct LeftOut {
+    cause: String,
+    /// The last time at which the cause was sent and had not ended.
+    covered_ms: u64,
+}
+
+/// What happens to the oldest event of a subject.
+#[derive(Clone, Copy, PartialEq)]
+enum Decision {
+    Send,
+    Wait,
+    /// It waits, and is dropped together with the next event, which undoes it.
+    Withhold,
 }
 
 impl AlarmQueue {
@@ -31,13 +58,20 @@ impl AlarmQueue {
             AlarmKind::CheckOverdue => true,
             _ => changed.alarm.severity() == Severity::Critical,
         };
-        if needs_person {
-            let queue = self
-                .waiting
-                .entry(event::subject_of_alarm(&changed.alarm))
-                .or_default();
-            queue.push_back(changed);
-            queue.drain(..queue.len().saturating_sub(QUEUED_MAX));
+        if !needs_person {
+            return;
+        }
+
+        let subject = event::subject_of_alarm(&changed.alarm);
+        if changed.change == Change::Found {
+            self.inherited.insert(subject.clone(), changed.at_ms + ELECTION_SETTLES_MS);
+        }
+
+        let queue = self.waiting.entry(subject).or_default();
+        queue.push_back(changed);
+        if queue.len() > QUEUED_MAX {
+            // A begin and an end go together, so that the rest still alternates.
+            queue.drain(..2);
         }
     }
 
@@ -49,43 +83,103 @@ impl AlarmQueue {
         current: impl Iterator<Item = &'a Alarm> + Clone,
         busy: &BTreeSet<String>,
     ) -> Vec<Event> {
+        self.inherited.retain(|_, until_ms| status_ms < *until_ms);
+        let oldest: Vec<(String, AlarmChange)> = self
+            .waiting
+            .iter()
+            .filter(|(subject, _)| !busy.contains(*subject))
+            .filter_map(|(subject, queue)| Some((subject.clone(), queue.front()?.clone())))
+            .collect();
+
         let mut events = Vec::new();
-        for (subject, queue) in &mut self.waiting {
-            if !busy.contains(subject)
-                && queue
-                    .front()
-                    .is_some_and(|oldest| is_due(oldest, status_ms))
-                && let Some(AlarmChange {
-                    change,
-                    mut alarm,
-                    at_ms,
-                }) = queue.pop_front()
-            {
-                if change == Change::Ended {
-                    alarm = self.sent.remove(subject).unwrap_or(alarm);
-                } else {
-                    let key = AlarmKey::of(&alarm);
-                    let mut of_service = current
-                        .clone()
-                        .filter(|other| other.service == alarm.service);
-                    let newest = of_service.find(|other| AlarmKey::of(other) == key).cloned();
-                    alarm = with_advice(newest.unwrap_or(alarm), current.clone());
-                    self.sent.insert(subject.clone(), alarm.clone());
-                }
-                events.push(event::of_alarm(change, &alarm, at_ms));
+        for (subject, mut changed) in oldest {
+            if changed.change != Change::Ended {
+                changed.alarm = newest(changed.alarm, current.clone());
+            }
+
+            let decision = self.decide(&subject, &changed, status_ms);
+            let queue = self.waiting.entry(subject.clone()).or_default();
+            if decision == Decision::Send {
+                queue.pop_front();
+                events.push(self.record(subject, changed, current.clone()));
+            } else if decision == Decision::Withhold && queue.len() >= 2 {
+                queue.drain(..2);
+                self.left_out.remove(&subject);
             }
         }
+
         self.waiting.retain(|_, queue| !queue.is_empty());
         events
     }
+
+    fn decide(&mut self, subject: &str, changed: &AlarmChange, status_ms: u64) -> Decision {
+        if changed.change == Change::Ended {
+            return match self.inherited.contains_key(subject) {
+                true => Decision::Withhold,
+                false => Decision::Send,
+            };
+        }
+
+        // An incident is sent only once, so it must wait for the reports that show its cause and
+        // its symptoms. Each caller reports once a second. The wall clock can go back.
+        let age_ms = status_ms.abs_diff(changed.at_ms);
+        match changed.alarm.kind() {
+            AlarmKind::CallsFail | AlarmKind::ServiceDown if age_ms < CAUSE_KNOWN_MS => Decision::Wait,
+            _ => self.decide_symptom(subject, &changed.alarm, status_ms),
+        }
+    }
+
+    /// Leaves a symptom out while its cause has been sent and has not ended.
+    fn decide_symptom(&mut self, subject: &str, alarm: &Alarm, status_ms: u64) -> Decision {
+        // A quiet service does not show its cause in each status.
+        let cause = match self.left_out.get(subject) {
+            _ if !alarm.likely_cause.is_empty() => alarm.likely_cause.clone(),
+            Some(left_out) => left_out.cause.clone(),
+            None => return Decision::Send,
+        };
+        let is_of_cause = |other: &Alarm| other.service == cause && causes::is_trouble(other);
+
+        if self.sent.values().any(is_of_cause) {
+            let covered_ms = status_ms;
+            self.left_out.insert(subject.to_owned(), LeftOut { cause, covered_ms });
+            return Decision::Withhold;
+        }
+
+        let mut oldest = self.waiting.values().filter_map(VecDeque::front);
+        if oldest.any(|other| is_of_cause(&other.alarm) && status_ms.abs_diff(other.at_ms) < SYMPTOM_ENDS_MS) {
+            return Decision::Wait;
+        }
+
+        match self.left_out.get(subject) {
+            Some(left_out) if status_ms.abs_diff(left_out.covered_ms) < SYMPTOM_ENDS_MS => Decision::Withhold,
+            _ => Decision::Send,
+        }
+    }
+
+    fn record<'a>(
+        &mut self,
+        subject: String,
+        changed: AlarmChange,
+        current: impl Iterator<Item = &'a Alarm>,
+    ) -> Event {
+        self.left_out.remove(&subject);
+
+        let alarm = if changed.change == Change::Ended {
+            self.sent.remove(&subject).unwrap_or(changed.alarm)
+        } else {
+            let alarm = with_advice(changed.alarm, current);
+            self.sent.insert(subject, alarm.clone());
+            alarm
+        };
+        event::of_alarm(changed.change, &alarm, changed.at_ms)
+    }
 }
 
-/// An alarm about failed calls is sent only once, so it must wait for the reports that show its
-/// cause. Those come from other callers, each of which reports once a second.
-fn is_due(changed: &AlarmChange, status_ms: u64) -> bool {
-    let waits = changed.change != Change::Ended && changed.alarm.kind() == AlarmKind::CallsFail;
-    // The wall clock can go back.
-    !waits || status_ms.abs_diff(changed.at_ms) >= CAUSE_KNOWN_MS
+/// The alarm as it is now, or as it began if it has ended.
+fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
+    let key = AlarmKey::of(&alarm);
+    let mut of_service = current.filter(|other| other.service == alarm.service);
+    of_service.find(|other| AlarmKey::of(other) == key).cloned().unwrap_or(alarm)
 }
 
 /// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send that
@@ -93,6 +187,7 @@ fn is_due(changed: &AlarmChange, status_ms: u64) -> bool {
 fn with_advice<'a>(mut alarm: Alarm, mut all: impl Iterator<Item = &'a Alarm>) -> Alarm {
     if alarm.kind() == AlarmKind::CallsFail
         && alarm.action.is_none()
+        && alarm.likely_cause.is_empty()
         && let Some(other) = all.find(|other| {
             let explains = matches!(
                 other.kind(),
@@ -101,7 +196,7 @@ fn with_advice<'a>(mut alarm: Alarm, mut all: impl Iterator<Item = &'a Alarm>) -
             explains && other.service == alarm.service && other.action.is_some()
         })
     {
-        alarm.message = format!("{}. {}", alarm.message, other.message);
+        alarm.details.insert(0, other.message.clone());
         (alarm.advice, alarm.action) = (other.advice.clone(), other.action.clone());
     }
     alarm
@@ -146,12 +241,71 @@ mod tests {
                 ["Alarm of shop: pay is the cause"]
             );
             assert_eq!(texts(&mut queue, 9_000, &later), [""; 0]);
-            queue.push(changed(Change::Ended, 14_000));
+            queue.push(changed(Change::Ended, 64_000));
             assert_eq!(
-                texts(&mut queue, 14_000, &[]),
+                texts(&mut queue, 64_000, &[]),
                 ["This alarm of shop has ended. It said: pay is the cause"]
             );
         }
+    }
+
+    fn symptom() -> Alarm {
+        Alarm {
+            service: "front".to_owned(),
+            likely_cause: "shop".to_owned(),
+            ..failing("its calls fail")
+        }
+    }
+
+    /// A queue that has sent the cause of an incident, and has left out its symptom.
+    fn after_one_page() -> AlarmQueue {
+        let mut queue = AlarmQueue::default();
+        queue.push(AlarmChange { alarm: symptom(), ..changed(Change::Began, 0) });
+        queue.push(changed(Change::Began, 2_000));
+
+        let both = [failing("calls fail"), symptom()];
+        assert_eq!(texts(&mut queue, 3_000, &both), [""; 0]);
+        assert_eq!(texts(&mut queue, 5_000, &both), ["Alarm of shop: calls fail"]);
+        assert_eq!(texts(&mut queue, 90_000, &both), [""; 0]);
+
+        queue.push(changed(Change::Ended, 95_000));
+        assert_eq!(texts(&mut queue, 95_000, &[symptom()]).len(), 1);
+        queue
+    }
+
+    #[test]
+    fn incident_pages_once() {
+        let mut queue = after_one_page();
+        queue.push(AlarmChange { alarm: symptom(), ..changed(Change::Ended, 100_000) });
+        assert_eq!(texts(&mut queue, 100_000, &[]), [""; 0]);
+        assert_eq!(texts(&mut queue, 200_000, &[]), [""; 0]);
+    }
+
+    #[test]
+    fn symptom_that_outlasts_its_cause_pages() {
+        let mut queue = after_one_page();
+        assert_eq!(texts(&mut queue, 120_000, &[symptom()]), ["Alarm of front: its calls fail"]);
+    }
+
+    #[test]
+    fn symptom_pages_if_its_cause_does_not() {
+        let mut queue = AlarmQueue::default();
+        queue.push(AlarmChange { alarm: symptom(), ..changed(Change::Began, 0) });
+        assert_eq!(texts(&mut queue, 3_000, &[symptom()]), ["Alarm of front: its calls fail"]);
+    }
+
+    #[test]
+    fn alarm_that_a_new_leader_loses_for_some_seconds_does_not_end() {
+        let mut queue = AlarmQueue::default();
+        let current = [failing("calls fail")];
+        queue.push(changed(Change::Found, 0));
+        assert_eq!(texts(&mut queue, 3_000, &current).len(), 1);
+
+        queue.push(changed(Change::Ended, 5_000));
+        assert_eq!(texts(&mut queue, 5_000, &[]), [""; 0]);
+        queue.push(changed(Change::Began, 15_000));
+        assert_eq!(texts(&mut queue, 15_000, &current), [""; 0]);
+        assert_eq!(texts(&mut queue, 90_000, &current), [""; 0]);
     }
 
     #[test]

@@ -36,68 +36,100 @@ pub(in crate::commands::rollout) fn rules(signals: &[SignalRule]) -> String {
     text
 }
 
+/// Which signals a verdict shows with their values.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(in crate::commands::rollout) enum Detail {
+    /// Those that are worse or inconclusive.
+    Deciding,
+    All,
+}
+
 /// The text is empty before the first interval is judged.
-pub(super) fn text(rollout: &Rollout, target: &RolloutTarget) -> String {
+pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) -> String {
     let Some(analysis) = &target.analysis else {
         return String::new();
     };
-    let names = [target.canary.clone(), target.controls.join("+")];
-    let fits = |name: &String| name.chars().count() <= HEADING_CHARS_MAX;
+    let (shown, folded): (Vec<_>, Vec<_>) = analysis.signals.iter().partition(|signal| {
+        let is_settled = matches!(signal.answer(), SignalAnswer::Passes | SignalAnswer::NotJudged);
+        detail == Detail::All || !is_settled
+    });
+    let (of_service, of_releases): (Vec<_>, Vec<_>) =
+        shown.iter().copied().partition(|signal| signal.name == "service");
+
     let mut text = String::new();
-    let [canary, control] = if rollout.targets.len() == 1 && names.iter().all(fits) {
-        names.map(|name| format!(">{name}"))
-    } else {
-        let legend = format!("canary {}, control {}", names[0], names[1]);
-        text = wrapped(&format!("{}:", target.service), PLAIN, &legend);
-        [">CANARY".to_owned(), ">CONTROL".to_owned()]
-    };
+    let mut headings = [target.canary.clone(), target.controls.join("+")];
+    let fits = |name: &String| name.chars().count() <= HEADING_CHARS_MAX;
+    if rollout.targets.len() > 1 || !headings.iter().all(fits) {
+        let legend = format!("canary {}, control {}", headings[0], headings[1]);
+        text += &wrapped(&format!("{}:", target.service), PLAIN, &legend);
+        headings = ["CANARY".to_owned(), "CONTROL".to_owned()];
+    }
+
     let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
-    let mut table = Table::new(&["SIGNAL", "ANSWER", &step, &canary, &control, ">THRESHOLD"]);
-    let mut reasons: Vec<(String, Style, &str)> = Vec::new();
-    for signal in &analysis.signals {
+    text += &table(&of_releases, &step, &headings);
+    // These values belong to no release, so they must not stand in the column of one.
+    text += &table(&of_service, &step, &["ALL CALLS".to_owned(), "BASELINE".to_owned()]);
+
+    // The headline has the reason that decides.
+    if !rollout.message.contains(&analysis.control_problem) {
+        text += &wrapped("the control is worse:", BAD, &analysis.control_problem);
+    }
+    text += &reasons(&shown, &rollout.message);
+
+    text += &names(&folded, SignalAnswer::Passes, "passes:", GOOD);
+    text + &names(&folded, SignalAnswer::NotJudged, "not judged:", FAINT)
+}
+
+/// Empty without signals. `headings` are those of the two compared values.
+fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> String {
+    if signals.is_empty() {
+        return String::new();
+    }
+
+    let [value, compared] = headings.each_ref().map(|heading| format!(">{heading}"));
+    let mut table = Table::new(&["SIGNAL", "ANSWER", step, &value, &compared, ">THRESHOLD"]);
+    for signal in signals {
         let (answer, style) = answer(signal);
         let mut metrics = signal.metrics.iter().map(cells);
-        let first = [signal.name.as_str().into(), Cell::styled(answer, style)];
-        table.row_of(
-            first
-                .into_iter()
-                .chain(metrics.next().into_iter().flatten())
-                .collect(),
-        );
+
+        let mut first = vec![signal.name.as_str().into(), Cell::styled(answer, style)];
+        first.extend(metrics.next().into_iter().flatten());
+        table.row_of(first);
         for metric in metrics {
             table.row_of(["".into(), "".into()].into_iter().chain(metric).collect());
         }
-        // The headline has the reason that decides.
-        if !rollout.message.contains(&signal.message) {
-            match reasons
-                .iter_mut()
-                .find(|(.., message)| *message == signal.message)
-            {
-                Some((names, ..)) => names.extend([", ", &signal.name]),
-                None => reasons.push((signal.name.clone(), style, &signal.message)),
-            }
-        }
     }
     table.fit(2, 14);
-    let mut signals = analysis.signals.iter();
-    if signals.any(|signal| signal.name == "service" && !signal.metrics.is_empty()) {
-        let legend = "its columns show both releases together, and their baseline";
-        reasons.push(("service".to_owned(), FAINT, legend));
+    table.render()
+}
+
+/// The reasons that are not in the `headline`. Signals with the same reason share a paragraph.
+fn reasons(signals: &[&SignalResult], headline: &str) -> String {
+    let mut paragraphs: Vec<(String, &SignalResult)> = Vec::new();
+    for signal in signals.iter().filter(|signal| !headline.contains(&signal.message)) {
+        match paragraphs.iter_mut().find(|(_, first)| first.message == signal.message) {
+            Some((names, _)) => names.extend([", ", &signal.name]),
+            None => paragraphs.push((signal.name.clone(), signal)),
+        }
     }
-    if !rollout.message.contains(&analysis.control_problem) {
-        reasons.insert(
-            0,
-            (
-                "the control is worse".to_owned(),
-                BAD,
-                &analysis.control_problem,
-            ),
-        );
-    }
-    let reasons = reasons
+
+    paragraphs
         .iter()
-        .map(|(names, style, message)| wrapped(&format!("{names}:"), *style, message));
-    text + &table.render() + &String::from_iter(reasons)
+        .map(|(names, first)| wrapped(&format!("{names}:"), answer(first).1, &first.message))
+        .collect()
+}
+
+/// One line with the names of the signals that have this answer. Empty if none has.
+fn names(signals: &[&SignalResult], answer: SignalAnswer, label: &str, style: Style) -> String {
+    let names: Vec<&str> = signals
+        .iter()
+        .filter(|signal| signal.answer() == answer)
+        .map(|signal| signal.name.as_str())
+        .collect();
+    if names.is_empty() {
+        return String::new();
+    }
+    wrapped(label, style, &names.join(", "))
 }
 
 fn answer(signal: &SignalResult) -> (&'static str, Style) {

@@ -39,6 +39,16 @@ pub enum Needed {
     },
 }
 
+impl TooFewReady {
+    /// Whether the group has three quarters of the capacity that it needs.
+    pub(crate) fn has_three_quarters(&self) -> bool {
+        match self.needed {
+            Needed::Capacity { needed, .. } => self.ready_capacity >= needed - needed / 4,
+            Needed::Instances(_) => false,
+        }
+    }
+}
+
 impl fmt::Display for TooFewReady {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(

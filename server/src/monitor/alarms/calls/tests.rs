@@ -128,12 +128,11 @@ fn failed_calls_from_before_a_rollback_give_no_alarm() {
 }
 
 #[test]
-fn release_that_fails_after_a_switch_names_the_way_back() {
+fn only_release_is_not_rolled_back_without_evidence_about_its_switch() {
     let view = Catalog::with(&[("v44", 1)]).view();
     let group = GroupName::parse("v44").expect("valid");
     let loads = [(Some(group), load(600, 60))].into();
-    let alarm = "10.0% of the 600 calls to catalog fail. If v44 is the cause: trimtab \
-                 rollback catalog v44";
+    let alarm = "10.0% of the 600 calls to catalog fail";
     assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), [alarm]);
 }
 

@@ -1,0 +1,65 @@
+//! Tests of the search for the cause of an incident.
+
+use trimtab_load::causes::{FailedCalls, Trouble, Troubled};
+
+/// A caller, the service that it calls, and the number of its failed calls.
+type Edge = (&'static str, &'static str, u64);
+
+const CHAIN: [Edge; 2] = [("web", "cart", 70), ("cart", "db", 70)];
+
+/// The cause of 60 errors of `service`. Each of the `alarmed` services has 60 errors too.
+fn cause_of(service: &str, alarmed: &[(&str, bool)], edges: &[Edge]) -> Option<String> {
+    let mut failed = FailedCalls::default();
+    for (caller, called, errors) in edges {
+        failed.add(caller.parse().unwrap(), called.parse().unwrap(), *errors);
+    }
+
+    let mut troubled = Troubled::new();
+    for (name, has_own_cause) in alarmed {
+        let trouble = Trouble {
+            since_ms: 0,
+            errors: 60,
+            has_own_cause: *has_own_cause,
+        };
+        troubled.insert(name.parse().unwrap(), trouble);
+    }
+
+    let cause = failed.cause_of(&service.parse().unwrap(), 60, &troubled)?;
+    Some(cause.service.to_string())
+}
+
+#[test]
+fn cause_is_the_deepest_dependency_with_an_alarm() {
+    let both = [("cart", false), ("db", false)];
+    assert_eq!(cause_of("web", &both, &CHAIN).unwrap(), "db");
+    assert_eq!(cause_of("web", &both[..1], &CHAIN).unwrap(), "cart");
+    assert_eq!(cause_of("db", &both, &CHAIN), None);
+}
+
+#[test]
+fn worse_release_that_overloads_its_dependency_is_the_cause() {
+    let alarmed = [("cart", true), ("db", false)];
+    assert_eq!(cause_of("web", &alarmed, &CHAIN).unwrap(), "cart");
+}
+
+#[test]
+fn dependency_needs_an_alarm_and_enough_failed_calls() {
+    assert_eq!(cause_of("web", &[], &CHAIN), None);
+    assert_eq!(cause_of("web", &[("db", false)], &[("web", "db", 29)]), None);
+}
+
+#[test]
+fn search_ends_where_it_enters_a_cycle() {
+    let edges = [("web", "a", 70), ("a", "b", 70), ("b", "a", 70)];
+    let alarmed = [("a", false), ("b", false)];
+    assert_eq!(cause_of("a", &alarmed, &edges), None);
+    assert_eq!(cause_of("web", &alarmed, &edges).unwrap(), "a");
+}
+
+#[test]
+fn two_faults_at_once_each_have_their_own_symptoms() {
+    let edges = [("web", "cart", 70), ("web", "mail", 10), ("jobs", "mail", 90)];
+    let alarmed = [("cart", false), ("mail", false)];
+    assert_eq!(cause_of("web", &alarmed, &edges).unwrap(), "cart");
+    assert_eq!(cause_of("jobs", &alarmed, &edges).unwrap(), "mail");
+}

@@ -1,0 +1,86 @@
+//! Follows the advice of each alarm in generated incidents, and checks the true rate of failures.
+
+mod system;
+
+use std::collections::BTreeMap;
+
+use trimtab_proto::v1::ActionKind;
+
+use self::system::{Fault, System};
+
+/// An incident is observed for so many periods of 10 seconds.
+const PERIODS: usize = 4;
+
+#[derive(Debug, Default)]
+struct Counts {
+    systems: u32,
+    /// The actions that were followed.
+    actions: u32,
+    /// The seeds in which one of them raised the failures.
+    harmful: Vec<u64>,
+    /// The systems whose only fault is a bad release, and that had an alarm about calls.
+    bad_releases: u32,
+    /// Those whose first alarms did not advise its rollback, by the kind of the case.
+    not_advised: BTreeMap<&'static str, u32>,
+}
+
+fn run(seeds: std::ops::Range<u64>) -> Counts {
+    let mut counts = Counts::default();
+    for seed in seeds {
+        counts.systems += 1;
+        let mut system = System::generate(seed);
+        let mut had_alarm = false;
+
+        for _ in 0..PERIODS {
+            let alarms = system.next_period();
+            let actions: Vec<_> = alarms.iter().filter_map(|alarm| alarm.action.as_ref()).collect();
+            for action in &actions {
+                counts.actions += 1;
+                if system.failures_after(action) > system.failures() + 1e-9 {
+                    counts.harmful.push(seed);
+                }
+            }
+
+            if !alarms.is_empty() && !had_alarm && let Some((service, fault)) = system.bad_release() {
+                counts.bad_releases += 1;
+                let is_advised = actions.iter().any(|action| {
+                    action.kind() == ActionKind::Rollback && action.service == service && action.target == "v2"
+                });
+                if !is_advised {
+                    let kind = match fault {
+                        _ if system.has_small_old_release(&service) => "the old release has shrunk",
+                        Fault::OverloadsDependencies => "the release overloads a dependency",
+                        _ => "other",
+                    };
+                    *counts.not_advised.entry(kind).or_default() += 1;
+                }
+            }
+            had_alarm |= !alarms.is_empty();
+        }
+    }
+    counts
+}
+
+#[track_caller]
+fn assert_advice_is_safe(counts: &Counts) {
+    assert!(counts.harmful.is_empty(), "{counts:?}");
+    assert!(counts.actions > counts.systems / 2, "{counts:?}");
+    assert!(counts.bad_releases > counts.systems / 5, "{counts:?}");
+
+    // Chance can hide the difference between two releases in the first 10 seconds.
+    let others = counts.not_advised.get("other").copied().unwrap_or_default();
+    assert!(others * 20 <= counts.bad_releases, "{counts:?}");
+}
+
+#[test]
+fn no_advice_raises_the_failures() {
+    assert_advice_is_safe(&run(0..300));
+}
+
+#[test]
+#[ignore = "it takes minutes"]
+fn no_advice_raises_the_failures_of_ten_thousand_systems() {
+    let counts = run(1_000..11_000);
+    assert_advice_is_safe(&counts);
+    eprintln!("{counts:#?}");
+}

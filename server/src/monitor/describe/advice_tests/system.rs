@@ -1,0 +1,430 @@
+//! Some services that call each other, with innocent changes and faults. Its true rate of failures
+//! is known.
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use trimtab_load::causes::FailedCalls;
+use trimtab_load::last_minutes::LastMinutes;
+use trimtab_load::load::Load;
+use trimtab_load::rate::Rate;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_proto::v1::{Action, ActionKind, Alarm, DescribeResponse};
+use trimtab_registry::command::{
+    Change, Command, Deregister, Register, Rollback, RollbackTarget, ServiceShift, Shift, Target,
+    Undo,
+};
+use trimtab_registry::instance::Ttl;
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::revision::Position;
+use trimtab_registry::route::{WHOLE, Weights};
+use trimtab_registry::state::Registry;
+use trimtab_registry::text::Identity;
+
+use crate::callers::connected::acked_revisions::CallerCount;
+use crate::callers::views::fallback::Coverage;
+use crate::callers::views::fallback::testing::spec;
+use crate::monitor::alarms::callers::CallerFacts;
+use crate::monitor::alarms::causes::{Incidents, is_trouble};
+use crate::monitor::background::EarlierCalls;
+use crate::monitor::describe::routed;
+use crate::monitor::service_details::ServiceDetails;
+use crate::monitor::service_health;
+use crate::monitor::stored_state::StoredState;
+
+const PERIOD_MS: u64 = 10_000;
+
+/// The periods before the faults begin. Innocent changes happen in them.
+const HEALTHY_PERIODS: u32 = 20;
+
+/// The instances of a release at its full size.
+const SIZE: usize = 4;
+
+/// The part of the calls to a cache that get NOT_FOUND. Its callers report them as errors, and do
+/// not fail because of them.
+const USUAL_MISSES: f64 = 0.3;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Fault {
+    /// v2 gets calls now, and fails this part of them.
+    BadRelease(f64),
+    /// v2 gets calls now, and calls each dependency five times as often.
+    OverloadsDependencies,
+    /// v1 begins to fail this part of its calls.
+    OldReleaseBreaks(f64),
+    /// A system that is not registered fails this part of the calls of both releases.
+    DatabaseFails(f64),
+    LosesAllInstances,
+}
+
+struct Service {
+    name: ServiceName,
+    /// Their indexes, which are higher than that of this service.
+    dependencies: Vec<usize>,
+    /// The instances that its usual calls keep busy.
+    busy_instances: f64,
+    is_cache: bool,
+    fault: Option<Fault>,
+}
+
+/// One release of a service, under the current route.
+struct Release {
+    /// `None`: the calls find no instance.
+    group: Option<GroupName>,
+    share: f64,
+    failed_part: f64,
+}
+
+pub(super) struct System {
+    services: Vec<Service>,
+    registry: Registry,
+    history: LastMinutes,
+    /// To each service, in one period.
+    calls: f64,
+    now_ms: u64,
+    random: StdRng,
+}
+
+impl System {
+    /// Returns a system whose faults have just begun.
+    pub(super) fn generate(seed: u64) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let count = random.random_range(2..=5);
+        let services = (0..count)
+            .map(|index| Service {
+                name: format!("s{index}").parse().expect("a name"),
+                dependencies: (index + 1..count).filter(|_| random.random_bool(0.5)).collect(),
+                busy_instances: SIZE as f64 * random.random_range(0.3..0.7),
+                is_cache: index > 0 && random.random_bool(0.15),
+                fault: None,
+            })
+            .collect();
+        let mut system = Self {
+            services,
+            registry: Registry::default(),
+            history: LastMinutes::default(),
+            calls: random.random_range(200.0..5_000.0),
+            now_ms: 1_700_000_000_000,
+            random,
+        };
+
+        for index in 0..count {
+            system.register(index);
+        }
+
+        // About half of the services get a change.
+        let changes: Vec<u32> = (0..count).map(|_| system.random.random_range(2..2 * HEALTHY_PERIODS)).collect();
+        for period in 0..HEALTHY_PERIODS {
+            for index in (0..count).filter(|index| changes[*index] == period) {
+                system.ship(index);
+            }
+            system.record_period();
+        }
+
+        let faults = if system.random.random_bool(0.2) { 2 } else { 1 };
+        for _ in 0..faults {
+            system.plant_fault();
+        }
+        system
+    }
+
+    fn register(&mut self, index: usize) {
+        for (release, group) in ["v1", "v2"].into_iter().enumerate() {
+            for number in 0..SIZE {
+                let address = format!("127.0.{index}.{}:80", 1 + release * SIZE + number);
+                let command = Command::Register(Register {
+                    service: self.services[index].name.clone(),
+                    instance: spec(group, &format!("{group}-{number}"), &address, "z1", 100),
+                    ttl: Ttl::default(),
+                    at_ms: self.now_ms,
+                    known_route: None,
+                });
+                apply(&mut self.registry, &command);
+            }
+        }
+    }
+
+    /// Gives v2 a share. After a switch, an autoscaler may shrink v1.
+    fn ship(&mut self, index: usize) {
+        let share = [1_000, 5_000, WHOLE, WHOLE][self.random.random_range(0..4)];
+        let weights = [("v1", WHOLE - share), ("v2", share)]
+            .into_iter()
+            .filter(|(_, weight)| *weight > 0)
+            .map(|(group, weight)| (group.parse().expect("a name"), weight));
+        let target = Target::Weights(Weights::new(weights).expect("the whole"));
+        let command = self.shift(&self.services[index].name, target);
+        apply(&mut self.registry, &command);
+
+        if share == WHOLE && self.random.random_bool(0.25) {
+            self.remove(index, |id| id.starts_with("v1") && id != "v1-0");
+        }
+    }
+
+    fn plant_fault(&mut self) {
+        let index = self.random.random_range(0..self.services.len());
+        if self.services[index].fault.is_some() {
+            return;
+        }
+
+        let service = self.registry.service(&self.services[index].name);
+        let is_unchanged = service.expect("registered").last_change_of_weights().is_none();
+        let part = self.random.random_range(0.2..1.0);
+        let fault = match self.random.random_range(0..10) {
+            0..=5 if is_unchanged => Fault::BadRelease(part),
+            6 if is_unchanged => Fault::OverloadsDependencies,
+            0 | 1 | 7 => Fault::OldReleaseBreaks(part),
+            2 | 3 | 8 => Fault::LosesAllInstances,
+            _ => Fault::DatabaseFails(part),
+        };
+
+        self.services[index].fault = Some(fault);
+        match fault {
+            Fault::BadRelease(_) | Fault::OverloadsDependencies => self.ship(index),
+            Fault::LosesAllInstances => self.remove(index, |_| true),
+            Fault::OldReleaseBreaks(_) | Fault::DatabaseFails(_) => {}
+        }
+    }
+
+    fn remove(&mut self, index: usize, is_removed: impl Fn(&str) -> bool) {
+        let name = &self.services[index].name;
+        let leases: Vec<_> = self
+            .registry
+            .service(name)
+            .expect("registered")
+            .instances()
+            .filter(|instance| is_removed(instance.id().as_str()))
+            .map(|instance| instance.lease_key(name))
+            .collect();
+
+        for lease in leases {
+            let command = Command::Deregister(Deregister {
+                lease,
+                at_ms: self.now_ms,
+                identity: Identity::default(),
+                exit_code: None,
+            });
+            apply(&mut self.registry, &command);
+        }
+    }
+
+    fn shift(&self, service: &ServiceName, target: Target) -> Command {
+        let shift = ServiceShift {
+            service: service.clone(),
+            target,
+            expected: None,
+            min_ready: None,
+            rules: None,
+            policy: None,
+        };
+        Command::Shift(Shift {
+            shifts: vec![shift],
+            change: self.change(),
+        })
+    }
+
+    fn change(&self) -> Change {
+        Change {
+            at_ms: self.now_ms,
+            ..Change::default()
+        }
+    }
+
+    /// The service whose new release is the only fault.
+    pub(super) fn bad_release(&self) -> Option<(String, Fault)> {
+        let mut faults = self
+            .services
+            .iter()
+            .filter_map(|service| Some((service.name.to_string(), service.fault?)));
+        let only = faults.next().filter(|_| faults.next().is_none())?;
+        matches!(only.1, Fault::BadRelease(_) | Fault::OverloadsDependencies).then_some(only)
+    }
+
+    pub(super) fn has_small_old_release(&self, service: &str) -> bool {
+        let service = self.registry.service(&service.parse().expect("a name"));
+        service.expect("registered").instances().len() < 2 * SIZE
+    }
+
+    /// The sum of the failed parts of all services.
+    pub(super) fn failures(&self) -> f64 {
+        self.releases(&self.registry).iter().map(|of_service| failed_part(of_service)).sum()
+    }
+
+    /// The same after an operator has followed the advice.
+    pub(super) fn failures_after(&self, action: &Action) -> f64 {
+        let service: ServiceName = action.service.parse().expect("a service");
+        let group = action.target.parse().expect("a group");
+        let command = match action.kind() {
+            ActionKind::Switch => self.shift(&service, Target::SwitchTo(group)),
+            ActionKind::Rollback => Command::Rollback(Rollback {
+                targets: vec![RollbackTarget {
+                    service,
+                    undo: Undo::Group(Some(group)),
+                    expected: None,
+                }],
+                change: self.change(),
+            }),
+            other => panic!("no fault of this system needs {other:?}"),
+        };
+
+        let mut registry = self.registry.clone();
+        apply(&mut registry, &command);
+        self.releases(&registry).iter().map(|of_service| failed_part(of_service)).sum()
+    }
+
+    /// The releases that get calls, for each service.
+    fn releases(&self, registry: &Registry) -> Vec<Vec<Release>> {
+        let mut all: Vec<Vec<Release>> = self.services.iter().map(|_| Vec::new()).collect();
+        for (index, service) in self.services.iter().enumerate().rev() {
+            let dependencies_succeed: f64 = service
+                .dependencies
+                .iter()
+                .map(|dependency| 1.0 - failed_part(&all[*dependency]))
+                .product();
+            let busy = service.busy_instances * self.load_factor(registry, index);
+
+            let view = registry.view(&service.name).expect("a route");
+            let coverage = Coverage::of(&view);
+            let sum: u32 = coverage.groups.iter().map(|group| group.weight).sum();
+            for group in coverage.groups.iter().filter(|group| group.weight > 0) {
+                let share = f64::from(group.weight) / f64::from(sum);
+                let served = (group.members.len() as f64 / (share * busy)).min(1.0);
+                let faulty = match (service.fault, group.name.as_str()) {
+                    (Some(Fault::BadRelease(part)), "v2")
+                    | (Some(Fault::OldReleaseBreaks(part)), "v1")
+                    | (Some(Fault::DatabaseFails(part)), _) => part,
+                    _ => 0.0,
+                };
+                all[index].push(Release {
+                    group: Some(group.name.clone()),
+                    share,
+                    failed_part: 1.0 - served * (1.0 - faulty) * dependencies_succeed,
+                });
+            }
+
+            if sum == 0 {
+                all[index].push(Release {
+                    group: None,
+                    share: 1.0,
+                    failed_part: 1.0,
+                });
+            }
+        }
+        all
+    }
+
+    /// How many times its usual calls a service gets.
+    fn load_factor(&self, registry: &Registry, index: usize) -> f64 {
+        let more: f64 = self
+            .services
+            .iter()
+            .filter(|caller| caller.fault == Some(Fault::OverloadsDependencies) && caller.dependencies.contains(&index))
+            .filter_map(|caller| registry.service(&caller.name))
+            .map(|caller| 4.0 * f64::from(caller.weight(&"v2".parse().expect("a name"))) / f64::from(WHOLE))
+            .sum();
+        1.0 + more
+    }
+
+    /// Lets 10 seconds pass. Returns what callers report about each service.
+    fn record_period(&mut self) -> Vec<ServiceLoad> {
+        self.history.follow_switches(&self.registry, self.now_ms);
+        let period_ms = self.now_ms..self.now_ms + PERIOD_MS;
+        self.now_ms = period_ms.end;
+
+        let mut loads = Vec::new();
+        for (index, releases) in self.releases(&self.registry).into_iter().enumerate() {
+            let misses = if self.services[index].is_cache { USUAL_MISSES } else { 0.0 };
+            let mut load = ServiceLoad {
+                earlier: Rate {
+                    calls: 10_000,
+                    faults: (10_000.0 * misses) as u64,
+                },
+                ..ServiceLoad::default()
+            };
+            for release in releases {
+                let calls = (self.calls * release.share) as u64;
+                let failed = self.draw(calls, release.failed_part);
+                let missed = self.draw(calls - failed, misses);
+                let of_release = Load {
+                    calls,
+                    errors: failed + missed,
+                    ambiguous_errors: missed,
+                    ..Load::default()
+                };
+                load.groups.insert(release.group, of_release);
+            }
+
+            self.history.add(self.services[index].name.as_str(), period_ms.clone(), &load);
+            loads.push(load);
+        }
+        loads
+    }
+
+    /// A number near `count * part`, with the variance of a binomial distribution.
+    fn draw(&mut self, count: u64, part: f64) -> u64 {
+        let mean = count as f64 * part;
+        let deviation = (mean * (1.0 - part)).max(0.0).sqrt();
+        let noise: f64 = (0..3).map(|_| self.random.random_range(-1.0..1.0)).sum();
+        ((mean + deviation * noise).round() as u64).min(count)
+    }
+
+    /// Lets 10 seconds pass. Returns the alarms about calls and instances.
+    pub(super) fn next_period(&mut self) -> Vec<Alarm> {
+        let loads = self.record_period();
+
+        let mut failed_calls = FailedCalls::default();
+        for caller in &self.services {
+            for dependency in &caller.dependencies {
+                let errors = loads[*dependency].groups.values().map(|load| load.errors).sum();
+                failed_calls.add(caller.name.clone(), self.services[*dependency].name.clone(), errors);
+            }
+        }
+
+        let mut described: Vec<_> = self
+            .services
+            .iter()
+            .zip(&loads)
+            .map(|(service, load)| self.describe(&service.name, load))
+            .collect();
+        let incidents = Incidents::find(described.iter(), &failed_calls, self.now_ms);
+        for service in &mut described {
+            incidents.explain(service, &self.registry, self.now_ms);
+        }
+
+        described.into_iter().flat_map(|service| service.alarms).filter(is_trouble).collect()
+    }
+
+    fn describe(&self, name: &ServiceName, load: &ServiceLoad) -> DescribeResponse {
+        let service = self.registry.service(name).expect("registered");
+        let details = ServiceDetails {
+            calls: EarlierCalls {
+                long: self.history.windows(service, self.now_ms),
+                raised: Vec::new(),
+            },
+            stored: StoredState::of(&self.registry, name, self.now_ms),
+            now_ms: self.now_ms,
+            ..ServiceDetails::default()
+        };
+
+        let mut count = CallerCount::default();
+        count.callers = 1;
+        count.confirmed = 1;
+        let callers = CallerFacts {
+            count,
+            behind: &[],
+            rejection: None,
+        };
+        service_health::sum_up(routed(&service.view().expect("a route"), load, &details, &callers))
+    }
+}
+
+fn failed_part(releases: &[Release]) -> f64 {
+    releases.iter().map(|release| release.share * release.failed_part).sum()
+}
+
+/// A command that a guard refuses changes nothing, as for an operator.
+fn apply(registry: &mut Registry, command: &Command) {
+    let position = Position {
+        index: registry.applied().index + 1,
+        term: 1,
+    };
+    let _applied = registry.apply(position, command);
+}
