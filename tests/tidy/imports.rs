@@ -53,7 +53,7 @@ const REGISTRY: &[&[&str]] = &[
     &["model::command", "model::cluster_changes"],
     &["model::group", "model::rollout"],
     &["model::history"],
-    &["model::route"],
+    &["model::route", "model::destination"],
     &["model::policy", "model::rule"],
     &["model::instances"],
     &["model::instance"],

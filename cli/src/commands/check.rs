@@ -127,7 +127,7 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
         report.checks.extend(service::checks(&status, &metrics));
         report
             .checks
-            .extend(service::links(&status, &admin.sources().await?));
+            .extend(service::links(&status));
         report
             .checks
             .extend(service::alarms(std::slice::from_ref(&status)));

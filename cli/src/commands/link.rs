@@ -2,21 +2,23 @@
 //!
 //! It is a caller there ([`import`]), and a source here ([`sync`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::future::{AbortHandle, abortable};
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tracing::warn;
+use tracing::{info, warn};
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
 use trimtab_client::registry::Replicas;
 use trimtab_proto::link::PREFIX;
-use trimtab_proto::v1::{AllowedNamespace, SourceInstance};
-use trimtab_registry::name::ServiceName;
+use trimtab_proto::v1::SourceInstance;
 use trimtab_registry::source::SourceName;
 
 use crate::args::GlobalArgs;
@@ -25,31 +27,31 @@ use crate::logging::{self, LogFormat};
 use crate::signals::asked_to_stop;
 
 mod import;
+mod release;
 mod sync;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// How often the link asks which services allow it.
+const LIST_INTERVAL: Duration = Duration::from_secs(2);
+
 pub(crate) const EXAMPLES: &str = "\
-The ready instances of each named service in the other region appear here as one more group. That
-group never has weight. It gets calls only while no local group has a ready instance. Name only
+It imports each service that allows the link, and follows that list while it runs. The ready
+instances of such a service in the other region appear here as one more group. That group never has
+weight. It gets calls only while no local group has a ready instance. Allow the link only in
 services whose other region can take the load of both.
 
-An operator must first allow the link in each service. The command runs until it is stopped, and two
-copies can run side by side. Each copy must name all services that allow the link. With TLS, both
-regions use one CA, and the link needs the certificate source/link.REGION.
+The command runs until it is stopped, and two copies can run side by side. With TLS, both regions
+use one CA, and the link needs the certificate source/link.REGION.
 
 Examples:
-  trimtab source allow cart link.west
-  trimtab link west cart catalog --from registry.west.example.com:7070";
+  trimtab link west --from registry.west.example.com:7070
+  trimtab source allow cart link.west";
 
 #[derive(Debug, Args)]
 pub(crate) struct LinkArgs {
     /// A name for the other region. The link and its groups are called link.REGION
     region: String,
-
-    /// The services to import
-    #[arg(required = true, value_name = "SERVICE")]
-    services: Vec<String>,
 
     /// The replicas of the other region's registry, separated by commas
     #[arg(long, value_name = "HOST:PORT")]
@@ -77,73 +79,138 @@ struct Wanted {
 type Set = Arc<[SourceInstance]>;
 
 pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let invalid =
-        |error: &dyn std::fmt::Display| CliError::new(ExitCode::InvalidArgument, error.to_string());
     let name = format!("{PREFIX}{}", args.region.trim_start_matches(PREFIX));
-    SourceName::parse(&name).map_err(|error| invalid(&error))?;
-    for service in &args.services {
-        ServiceName::parse(service).map_err(|error| invalid(&error))?;
-    }
-    let (here, mut there) = (global.replicas()?, Replicas::parse(&args.from)?);
+    SourceName::parse(&name)
+        .map_err(|error| CliError::new(ExitCode::InvalidArgument, error.to_string()))?;
+
+    let local_replicas = global.replicas()?;
+    let mut remote_replicas = Replicas::parse(&args.from)?;
     if let Some(credentials) = global.credentials()? {
-        there = there.with_tls(&credentials);
+        remote_replicas = remote_replicas.with_tls(&credentials);
     }
+    let here = AdminClient::new(local_replicas.clone());
+    let there = AdminClient::new(remote_replicas);
+
     logging::start("info", LogFormat::Text)?;
     let stopped = asked_to_stop()?;
-    let wanted = BTreeMap::from_iter(
-        args.services
-            .iter()
-            .map(|service| (service.clone(), Wanted::default())),
-    );
     let link = Link {
         name,
-        wanted: watch::Sender::new(wanted.clone()),
+        wanted: watch::Sender::default(),
     };
-    let admins = (AdminClient::new(here.clone()), AdminClient::new(there));
-    let imports = join_all(
-        wanted
-            .keys()
-            .map(|service| import::follow(&link, service, &admins.0, &admins.1)),
-    );
-    let writes = async {
-        require_all_named(&link.name, &args.services, &admins.0).await?;
-        Err(sync::keep_writing(&link, here, global).await)
+
+    let work = async {
+        // The first write removes the imports of all other services, so it needs the list.
+        let (allowed, listed) = watch::channel(link.allowed_services(&here).await?);
+        link.set_services(&listed.borrow());
+
+        Err(tokio::select! {
+            error = link.follow_list(&here, &allowed) => error,
+            never = link.import_all(listed, &here, &there) => match never {},
+            error = sync::keep_writing(&link, local_replicas, global) => error,
+            error = refuse_own_registry(&args.from, &here, &there) => error,
+        })
     };
     tokio::select! {
         () = stopped => Ok(()),
-        _ = imports => Ok(()),
-        result = writes => result,
+        result = work => result,
     }
 }
 
-/// The copy that writes removes the imports of all services that it does not name. So a copy with
-/// another list would end the failover of those services when it takes over.
-async fn require_all_named(
-    link: &str,
-    named: &[String],
-    here: &AdminClient,
-) -> Result<(), CliError> {
-    let list = loop {
-        match here.sources().await {
-            Ok(list) => break list,
-            Err(error @ Error::PermissionDenied(_)) => return Err(error.into()),
-            Err(error) => {
-                warn!(%error, "the local registry does not answer, and the link tries again")
+/// Returns only if both clients reach the same registry. The other region may be unreachable at the
+/// start, so this runs beside the imports.
+async fn refuse_own_registry(from: &str, here: &AdminClient, there: &AdminClient) -> CliError {
+    loop {
+        match tokio::try_join!(here.cluster_id(), there.cluster_id()) {
+            Ok((own, other)) if own == other => {
+                let message = format!("--from {from} names the registry of this region");
+                return CliError::new(ExitCode::InvalidArgument, message)
+                    .hint("name the other region with --from, and this one with --endpoints");
+            }
+            Ok(_) => return std::future::pending().await,
+            Err(_) => sleep(RETRY_AFTER).await,
+        }
+    }
+}
+
+impl Link {
+    /// Asks the local registry until it answers.
+    async fn allowed_services(&self, here: &AdminClient) -> Result<BTreeSet<String>, CliError> {
+        loop {
+            match here.sources().await {
+                Ok(list) => {
+                    let own = list.allowed.into_iter().filter(|allowed| allowed.source == self.name);
+                    return Ok(own.map(|allowed| allowed.service).collect());
+                }
+                Err(error @ Error::PermissionDenied(_)) => return Err(error.into()),
+                Err(error) => {
+                    warn!(%error, "the local registry does not answer, and the link tries again")
+                }
+            }
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Keeps `allowed` current. Returns only if the link may not read the list any more.
+    async fn follow_list(
+        &self,
+        here: &AdminClient,
+        allowed: &watch::Sender<BTreeSet<String>>,
+    ) -> CliError {
+        loop {
+            sleep(LIST_INTERVAL).await;
+            match self.allowed_services(here).await {
+                Ok(services) if services == *allowed.borrow() => {}
+                Ok(services) => {
+                    self.set_services(&services);
+                    allowed.send_replace(services);
+                }
+                Err(error) => return error,
             }
         }
-        sleep(RETRY_AFTER).await;
-    };
-    let mut allowed = list
-        .allowed
-        .into_iter()
-        .filter(|allowed| allowed.source == link);
-    match allowed.find(|allowed| !named.contains(&allowed.service)) {
-        None => Ok(()),
-        Some(AllowedNamespace { service, .. }) => Err(CliError::new(
-            ExitCode::Refused,
-            format!(
-                "{service} allows {link}, but this command does not name it. Name all such services in one command, or run: trimtab source deny {service} {link}"
-            ),
-        )),
+    }
+
+    fn set_services(&self, services: &BTreeSet<String>) {
+        info!(?services, "these services allow the link");
+        self.wanted.send_modify(|wanted| {
+            wanted.retain(|service, _| services.contains(service));
+            for service in services {
+                wanted.entry(service.clone()).or_default();
+            }
+        });
+    }
+
+    /// Runs one import for each service of the list.
+    async fn import_all(
+        &self,
+        mut listed: watch::Receiver<BTreeSet<String>>,
+        here: &AdminClient,
+        there: &AdminClient,
+    ) -> Infallible {
+        let mut imports = FuturesUnordered::new();
+        let mut running = BTreeMap::<String, AbortHandle>::new();
+        loop {
+            let services = listed.borrow_and_update().clone();
+            running.retain(|service, import| {
+                if !services.contains(service) {
+                    import.abort();
+                }
+                !import.is_aborted()
+            });
+
+            for service in services {
+                running.entry(service.clone()).or_insert_with(|| {
+                    let (import, handle) =
+                        abortable(async move { import::follow(self, &service, here, there).await });
+                    imports.push(import);
+                    handle
+                });
+            }
+
+            tokio::select! {
+                Ok(()) = listed.changed() => {}
+                Some(_aborted) = imports.next() => {}
+                else => std::future::pending().await,
+            }
+        }
     }
 }

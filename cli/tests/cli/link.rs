@@ -19,7 +19,7 @@ fn server(registry: &Registry, group: &str) -> Process {
 
 fn link(into: &Registry, region: &str, from: &Registry) -> Process {
     into.json(&["source", "allow", "cart", &format!("link.{region}")]);
-    into.start_command(&["link", region, "cart", "--from", &from.endpoints()])
+    into.start_command(&["link", region, "--from", &from.endpoints()])
 }
 
 /// Waits until the imported instances are exactly these.
@@ -115,13 +115,13 @@ fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
         "the link is not named"
     );
     east.until(&["status", "cart"], |status| {
-        has_alarm(status, "source_silent")
+        has_alarm(status, "failover_broken")
     });
     until_imported(&east, &["link.west.v2-0"]);
     links.iter().for_each(|link| link.signal(Signal::CONT));
     until_imported(&east, &["link.west.v1-0"]);
     east.until(&["status", "cart"], |status| {
-        !has_alarm(status, "source_silent")
+        !has_alarm(status, "failover_broken")
     });
 }
 
@@ -155,22 +155,83 @@ fn link_imports_the_next_release_if_the_oldest_one_is_down() {
 }
 
 #[test]
-fn link_that_would_not_import_an_allowed_service_is_refused() {
+fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
     let (east, west) = (start_registry(), start_registry());
     let _here = server(&east, "v7");
+    let _link = east.start_command(&["link", "west", "--from", &west.endpoints()]);
+    east.until(&["source", "list"], |list| list["sources"][0]["name"] == "link.west");
+
     east.json(&["source", "allow", "cart", "link.west"]);
-    let refused = east.run(&["link", "west", "pay", "--from", &west.endpoints()]);
-    assert_eq!(refused.code, Some(5), "{}", refused.stderr);
-    assert!(
-        refused.stderr.contains("source deny cart link.west"),
-        "{}",
-        refused.stderr
-    );
+    assert!(has_alarm(&east.json(&["status", "cart"]), "failover_broken"));
     let checked = east.run(&["check", "cart"]).stdout;
-    assert!(
-        checked.contains("× failover: link.west has no ready"),
-        "{checked}"
-    );
+    assert!(checked.contains("× alarms: cart: cart cannot fail over"), "{checked}");
+
+    let _there = server(&west, "v1");
+    until_imported(&east, &["link.west.v1-0"]);
+    assert!(!has_alarm(&east.json(&["status", "cart"]), "failover_broken"));
+}
+
+#[test]
+fn link_refuses_its_own_registry() {
+    let east = start_registry();
+    let refused = east.run(&["link", "west", "--from", &east.endpoints()]);
+    assert_eq!(refused.code, Some(3), "{}", refused.stderr);
+    assert!(refused.stderr.contains("registry of this region"), "{}", refused.stderr);
+}
+
+#[test]
+fn instance_with_a_local_address_is_left_out() {
+    let (east, west) = (start_registry(), start_registry());
+    let _here = east.register("cart", "v1", "a", "127.0.0.1:9");
+    let _there = [("a", "127.0.0.1:9"), ("b", "127.0.0.2:9"), ("c", "127.0.0.3:9")]
+        .map(|(id, address)| west.register("cart", "v1", id, address));
+    let _link = link(&east, "west", &west);
+    until_imported(&east, &["link.west.b", "link.west.c"]);
+
+    let _later = east.register("pay", "v1", "c", "127.0.0.3:9");
+    until_imported(&east, &["link.west.b"]);
+}
+
+#[test]
+fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
+    let (east, west) = (start_registry(), start_registry());
+    let _there = server(&west, "v1");
+    let [old, _bad, _repair] = ["v7", "v8", "v9"].map(|group| server(&east, group));
+    east.json(&["policy", "cart", "--fallback", "standby"]);
+    east.json(&["canary", "cart", "v8", "--share", "1%"]);
+    let _link = link(&east, "west", &west);
+    until_imported(&east, &["link.west.v1-0"]);
+    assert_eq!(old.terminate(), Some(0));
+
+    east.json(&["rollback", "cart", "v8"]);
+    assert!(has_alarm(&east.json(&["status", "cart"]), "failed_over"));
+    let refused = east.run(&["source", "deny", "cart", "link.west"]);
+    assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+
+    east.json(&["rollout", "start", "cart", "v9", "--no-wait"]);
+    let status = east.json(&["status", "cart"]);
+    assert_eq!(status["rollout"]["state"], "starting", "{status:#}");
+    assert!(status.to_string().contains("trimtab rollout promote cart v9 --all"), "{status:#}");
+
+    east.json(&["rollout", "promote", "cart", "v9", "--all"]);
+    assert_eq!(east.json(&["status", "cart"])["route"]["weights"]["v9"], 10_000);
+}
+
+#[cfg(feature = "full")]
+#[test]
+fn teardown_does_not_wait_long_for_a_link_that_is_cut_off() {
+    let (east, west) = (start_registry(), start_registry());
+    let _there = ["v1", "v2"].map(|group| server(&west, group));
+    let _here = server(&east, "v7");
+    let frozen = link(&east, "west", &west);
+    until_imported(&east, &["link.west.v1-0"]);
+    frozen.signal(Signal::STOP);
+
+    west.json(&["switch", "cart", "v2", "--no-wait"]);
+    let done = west.run(&["teardown", "cart", "v1", "--wait", "--timeout=50s"]);
+    frozen.signal(Signal::CONT);
+    assert_eq!(done.code, Some(0), "{}", done.stderr);
+    assert!(done.stderr.contains("link.west"), "{}", done.stderr);
 }
 
 #[test]
@@ -241,10 +302,10 @@ fn certificate_of_a_link_can_import_and_can_change_no_route() {
     east.json(&["source", "allow", "cart", "link.west"]);
     east.tls = Some(east.certificates().of(ROLE));
     let from = west.endpoints();
-    let _link = east.start_command(&["link", "west", "cart", "--from", &from]);
+    let _link = east.start_command(&["link", "west", "--from", &from]);
     until_imported(&east, &["link.west.v1-0"]);
     for (registry, line) in [
-        (&east, format!("link north cart --from {from}")),
+        (&east, format!("link north --from {from}")),
         (&east, "policy cart --fallback none".to_owned()),
         (&west, "policy cart --fallback none".to_owned()),
     ] {

@@ -356,6 +356,14 @@ impl AdminClient {
         .await
     }
 
+    /// The id of the cluster, which is drawn when a registry is created or restored.
+    pub async fn cluster_id(&self) -> Result<u64, Error> {
+        let replica = self.read("GetReplicaId", |channel| async move {
+            cluster(channel).get_replica_id(wire::GetReplicaIdRequest {}).await
+        });
+        Ok(replica.await?.cluster_id)
+    }
+
     /// Downloads the whole state as a snapshot file. It comes from the first replica whose state a
     /// quorum confirms. With `allow_stale`, it comes from the first replica that answers. The file
     /// records whether a quorum confirmed it.

@@ -84,7 +84,7 @@ sync:
   priorityClassName: ""
 
 # Each link imports services from the registry of another region: see docs/guides/regions.md. An example is
-# { region: west, from: "registry.west.example.com:7070", services: [cart] }. Its Pods have the resources and the placement of the sync.
+# { region: west, from: "registry.west.example.com:7070" }. Its Pods have the resources and the placement of the sync.
 # Without cert-manager, the Secret RELEASE-link-REGION must have a certificate with the role source/link.REGION.
 links: []
 

@@ -4,6 +4,7 @@ pub(crate) mod address;
 pub(crate) mod answered_request;
 pub mod cluster_changes;
 pub mod command;
+pub mod destination;
 pub mod drain;
 pub mod event;
 pub mod group;

@@ -205,6 +205,24 @@ impl ClusterAcks {
 }
 
 impl Acks {
+    /// Stops counting the links that have not confirmed, because a fault in another region must not
+    /// stop changes in this one. Returns a warning for each of them.
+    pub(crate) fn give_up_links(&mut self) -> Vec<String> {
+        let warnings: Vec<String> = self
+            .laggards
+            .extract_if(.., |caller| kind::profile(caller).is_link)
+            .map(|link| {
+                format!(
+                    "the link {} has not confirmed the change: callers in its region may still use \
+                     the earlier instances of {}",
+                    link.name, link.service
+                )
+            })
+            .collect();
+        self.callers -= warnings.len();
+        warnings
+    }
+
     pub fn complete(&self) -> bool {
         self.laggards.is_empty() && self.reasons_to_wait.is_empty()
     }

@@ -19,6 +19,7 @@ pub(crate) mod calls;
 pub(super) mod causes;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
+pub(super) mod failover;
 mod instances;
 pub(crate) mod mass_expiry;
 pub(crate) mod other_clusters;

@@ -16,7 +16,6 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
 use crate::callers::cluster_acks::Acks;
-use crate::callers::kind;
 use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::Monitor;
@@ -113,20 +112,6 @@ impl Following {
         acks
     }
 
-    /// A fault in another region must not stop changes in this one. So after some seconds, a link
-    /// that has not confirmed is no longer counted. Returns a warning for each such link.
-    fn give_up_links(&self, acks: &mut Acks) -> Vec<String> {
-        let is_late = self.opened.elapsed() >= link::CONFIRMS_WITHIN;
-        let late = acks
-            .laggards
-            .extract_if(.., |caller| is_late && kind::profile(caller).is_link);
-        let warnings = Vec::from_iter(late.map(|link| {
-            format!("the link {} has not confirmed the change: callers in its region may still use the earlier instances of {}", link.name, link.service)
-        }));
-        acks.callers -= warnings.len();
-        warnings
-    }
-
     fn is_behind(&self) -> bool {
         self.monitor.cluster.raft.status().borrow().applied < self.revision
     }
@@ -149,7 +134,10 @@ impl Following {
                 let words = "the replica is stopping; use another one";
                 return Some(Err(Status::unavailable(words)));
             };
-            let late_links = self.give_up_links(&mut acks);
+            let mut late_links = Vec::new();
+            if self.opened.elapsed() >= link::CONFIRMS_WITHIN {
+                late_links = acks.give_up_links();
+            }
             let all_follow = acks.laggards.is_empty() && !was_behind;
             let pause = if all_follow {
                 ROUND_FOR_ABSENT_EVERY

@@ -319,7 +319,13 @@ impl Operations {
             return Ok(Vec::new());
         }
         let end_streams_after = Duration::from_millis(teardown.end_streams_after_ms);
+        let registry = self.cluster.raft.registry();
+        let changed_ms = registry
+            .service(&teardown.service)
+            .and_then(|service| service.history().next())
+            .map_or(0, |change| change.at_ms);
         let guard = TeardownCheck {
+            route_age: Duration::from_millis(wall_clock::now_ms().saturating_sub(changed_ms)),
             service: &teardown.service,
             group: &teardown.group,
             route_revision: route_revision.0,

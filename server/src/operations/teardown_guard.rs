@@ -12,6 +12,10 @@ use crate::callers::wait_after_loss::Returned;
 /// Default for `TeardownRequest.quiet`.
 pub(crate) const QUIET_DEFAULT: Duration = Duration::from_secs(30);
 
+/// A link confirms a change within 20 seconds, also if a caller in its region hangs. One that has
+/// not done so after this time is cut off, and must not stop a release in this region.
+const LINK_CONFIRMS_WITHIN: Duration = Duration::from_secs(25);
+
 const NAMED_MAX: usize = 5;
 
 #[derive(Debug)]
@@ -20,6 +24,8 @@ pub(crate) struct TeardownCheck<'a> {
     pub(crate) group: &'a GroupName,
     /// Revision of the route in which the group has no weight.
     pub(crate) route_revision: u64,
+    /// The time since that route was set.
+    pub(crate) route_age: Duration,
     /// Required time without calls to the group.
     pub(crate) quiet: Duration,
     /// How long instances may continue for calls in flight. Zero: no call may be in flight.
@@ -44,7 +50,12 @@ impl TeardownCheck<'_> {
     ) -> Result<Vec<String>, InUse> {
         let (service, group) = (self.service, self.group);
         let services = std::slice::from_ref(service);
-        let acks = callers.acks_by(Returned::ByTime, services, self.route_revision);
+        let mut acks = callers.acks_by(Returned::ByTime, services, self.route_revision);
+        let mut warnings = Vec::new();
+        if self.route_age >= LINK_CONFIRMS_WITHIN {
+            warnings = acks.give_up_links();
+        }
+
         if let Some(laggard) = acks.laggards.first() {
             return Err(InUse::ForNow(format!(
                 "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them",
@@ -102,7 +113,8 @@ impl TeardownCheck<'_> {
                 self.end_streams_after.as_secs()
             )
         });
-        Ok(warning.into_iter().collect())
+        warnings.extend(warning);
+        Ok(warnings)
     }
 }
 
@@ -155,6 +167,7 @@ mod tests {
             service: &service,
             group: &group,
             route_revision: 7,
+            route_age: Duration::ZERO,
             quiet: QUIET_DEFAULT,
             end_streams_after: Duration::from_secs(end_streams_after),
         };

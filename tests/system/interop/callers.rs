@@ -36,6 +36,8 @@ pub(crate) enum Kind {
     Crate,
     /// gRPC for Python, which uses the C core.
     Grpcio,
+    /// The same, and it pings its instances.
+    GrpcioWithKeepalive,
     /// gRPC for Node.js, written in JavaScript.
     GrpcJs,
     GrpcGo,
@@ -87,6 +89,7 @@ impl fmt::Display for Kind {
         formatter.write_str(match self {
             Kind::Crate => "trimtab-client",
             Kind::Grpcio => "grpcio",
+            Kind::GrpcioWithKeepalive => "grpcio with keepalive",
             Kind::GrpcJs => "grpc-js",
             Kind::GrpcGo => "grpc-go",
             Kind::GrpcJava => "grpc-java",
@@ -102,6 +105,7 @@ impl Caller {
         let running: Vec<Box<dyn Send + Sync>> = match kind {
             Kind::Crate => vec![Box::new(ours::start(&ground.registry.endpoints(), &calls))],
             Kind::Grpcio => vec![Box::new(program::grpcio(ground, &calls))],
+            Kind::GrpcioWithKeepalive => vec![Box::new(program::grpcio_with_keepalive(ground, &calls))],
             Kind::GrpcJs => vec![Box::new(program::grpc_js(ground, GRPC_JS_XDS, &calls))],
             Kind::GrpcGo | Kind::GrpcJava => vec![Box::new(steady::start(kind, ground, &calls))],
             Kind::Envoy => {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use rustix::process::Signal;
 use trimtab_proto::v1::{InstanceDetail, InstanceStatus};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
@@ -67,6 +68,11 @@ impl Instances {
                 .terminate(),
             Some(0)
         );
+    }
+
+    /// Freezes an instance (SIGSTOP). Its connections stay open, as those of a machine that is gone.
+    pub(crate) fn freeze(&self, id: &str) {
+        self.running[id].signal(Signal::STOP);
     }
 
     /// Kills an instance (SIGKILL).

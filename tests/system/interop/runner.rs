@@ -9,7 +9,7 @@ use libtest_mimic::{Arguments, Failed, Trial};
 use parking_lot::RwLock;
 
 use crate::installs::Installs;
-use crate::scenarios::{ALONE, Scenario, TOGETHER};
+use crate::scenarios::{ALONE, MEASUREMENTS, Scenario, TOGETHER};
 use crate::{page, table};
 
 /// The default number of scenarios of [`TOGETHER`] that run at the same time.
@@ -36,8 +36,12 @@ pub(crate) fn run() -> ExitCode {
             play(scenario)
         })
     });
-    let trials: Vec<Trial> = together.chain(alone).collect();
+    let mut trials: Vec<Trial> = together.chain(alone).collect();
     let all = trials.len() as u64;
+    trials.extend(MEASUREMENTS.iter().map(|scenario| {
+        Trial::test(scenario.name, || play(scenario)).with_ignored_flag(true)
+    }));
+
     let conclusion = libtest_mimic::run(&arguments, trials);
     let problems = page::check(&table::rows(), conclusion.num_passed == all);
     if problems.is_empty() {

@@ -56,7 +56,17 @@ pub(crate) const ALONE: &[Scenario] = &[
         name: "xds_clients_leave_release_that_dies_without_quorum",
         play: without_quorum::play,
     },
+    Scenario {
+        name: "failover_works_in_each_phase_of_an_outage",
+        play: regions::outage,
+    },
 ];
+
+/// Scenarios that take minutes, and print figures for the docs. They are ignored by default.
+pub(crate) const MEASUREMENTS: &[Scenario] = &[Scenario {
+    name: "times_of_a_failover",
+    play: regions::measure,
+}];
 
 /// Scenarios that wait more than they compute. They start in this order, so long ones come first.
 pub(crate) const TOGETHER: &[Scenario] = &[
@@ -142,7 +152,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     },
     Scenario {
         name: "calls_fail_over_to_another_region_and_return",
-        play: regions::play,
+        play: regions::planned,
     },
     Scenario {
         name: "edge_passes_ordinary_http",

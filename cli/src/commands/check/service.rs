@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
 use trimtab_proto::v1::{
-    AllowedNamespace, DescribeResponse, FallbackPolicy, GroupState, InstanceDetail, InspectMetricsRequest,
-    InspectMetricsResponse, InstanceStatus, ListSourcesResponse, QueryResult,
+    AlarmKind, DescribeResponse, FallbackPolicy, GroupState, InstanceDetail, InspectMetricsRequest,
+    InspectMetricsResponse, InstanceStatus, QueryResult,
 };
-use trimtab_proto::{link, metrics_endpoint, urgency};
+use trimtab_proto::{metrics_endpoint, urgency};
 
 use super::{Check, registry};
 use crate::error::{CliError, ExitCode};
@@ -135,36 +135,32 @@ pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check>
     checks
 }
 
-/// Whether each link that the service allows has instances to which its calls could go.
-pub(super) fn links(status: &DescribeResponse, sources: &ListSourcesResponse) -> Vec<Check> {
-    let allowed = sources.allowed.iter().filter(|allowed| {
-        allowed.service == status.service && allowed.source.starts_with(link::PREFIX)
-    });
+/// The links through which a failover would work. Each other one has an alarm.
+pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
+    let service = &status.service;
     let policy = status.route.as_ref().and_then(|route| route.policy);
     let is_forbidden = policy.is_some_and(|policy| policy.fallback() == FallbackPolicy::None);
-    let checks = allowed.map(
-        |AllowedNamespace {
-             source, service, ..
-         }| {
-            let group = status.groups.iter().find(|group| &group.name == source);
-            match group.map_or(0, |group| group.ready) {
-                _ if is_forbidden => Check::warning(
+    let is_broken = |link: &str| {
+        let mut alarms = status.alarms.iter();
+        alarms.any(|alarm| alarm.kind() == AlarmKind::FailoverBroken && alarm.group == link)
+    };
+
+    status
+        .groups
+        .iter()
+        .filter(|group| group.state() == GroupState::Remote && !is_broken(&group.name))
+        .map(|link| {
+            if is_forbidden {
+                Check::warning(
                     "failover",
-                    format!("the policy of {service} forbids calls to {source}"),
+                    format!("the policy of {service} forbids calls to {}", link.name),
                     format!("To allow them: trimtab policy {service} --fallback standby"),
-                ),
-                0 => Check::failed(
-                    "failover",
-                    format!(
-                        "{source} has no ready instance of {service}, so no call could go there"
-                    ),
-                    "See that `trimtab link` runs and names this service, and read its log",
-                ),
-                ready => Check::passed("failover", format!("ready instances of {source}: {ready}")),
+                )
+            } else {
+                Check::passed("failover", format!("ready instances of {}: {}", link.name, link.ready))
             }
-        },
-    );
-    checks.collect()
+        })
+        .collect()
 }
 
 pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {

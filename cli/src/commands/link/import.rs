@@ -10,11 +10,12 @@ use tracing::{info, warn};
 use trimtab_admin::AdminClient;
 use trimtab_admin::watch::WatchEvent;
 use trimtab_client::Error;
-use trimtab_proto::v1::{Group, GroupState, Instance, InstanceStatus, SourceInstance, View};
+use trimtab_proto::v1::{Instance, SourceInstance, View};
 use trimtab_proto::{link, metrics_endpoint, pod_metadata};
+use trimtab_registry::destination::Level;
 use trimtab_registry::name::ID_BYTES_MAX;
 
-use super::{Link, RETRY_AFTER, Set};
+use super::{Link, RETRY_AFTER, Set, release};
 use crate::actor;
 
 /// The other registry counts as unreachable after this time.
@@ -127,19 +128,7 @@ async fn until_unused(
             WatchEvent::Absent { .. } => return Ok(()),
             WatchEvent::Staleness { .. } => continue,
         };
-        // The policy can forbid calls to a dark group, and the calls then leave the region.
-        let is_local = |group: &&Group| {
-            !matches!(
-                group.state(),
-                GroupState::Remote | GroupState::RolledBack | GroupState::Dark
-            )
-        };
-        if view
-            .groups
-            .iter()
-            .filter(is_local)
-            .any(|group| ready(&view, &group.name).next().is_some())
-        {
+        if release::destination(&view).level < Level::Remote {
             return Ok(());
         }
         if !view
@@ -164,27 +153,13 @@ async fn until_unused(
     Ok(())
 }
 
-fn ready<'a>(view: &'a View, group: &'a str) -> impl Iterator<Item = &'a Instance> {
-    let instances = view.instances.iter();
-    instances.filter(move |instance| {
-        instance.group == group && instance.status() == InstanceStatus::Ready
-    })
-}
-
 fn is_same(one: &Instance, other: &Instance) -> bool {
     (&one.id, &one.address) == (&other.id, &other.address)
 }
 
-/// The ready instances of the oldest group that has weight and such instances. During a rollout,
-/// that is the control. A remote group never has weight, so what the other region has imported is
-/// never imported again.
+/// The ready instances of the release that the link imports, as instances of its own group.
 fn importable(link: &str, view: &View) -> Set {
-    let mut oldest_first = view
-        .route
-        .iter()
-        .flat_map(|route| route.bucket_order.iter().rev());
-    let group = oldest_first.find(|group| ready(view, group).next().is_some());
-    let ready = group.into_iter().flat_map(|group| ready(view, group));
+    let ready = release::to_import(view).into_iter().flat_map(|group| release::ready(view, group));
     let imported = ready.map(|instance| {
         // Both regions can have an instance with one id. An id can also be an address.
         let id = instance.id.replace([':', '[', ']'], "-");

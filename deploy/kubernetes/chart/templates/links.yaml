@@ -25,7 +25,7 @@ spec:
         - name: link
           {{- include "trimtab.container" (list $ $values) | nindent 10 }}
           command: [/usr/bin/trimtab, link]
-          args: {{ concat (list $link.region "--from" $link.from) $link.services | toJson }}
+          args: {{ list $link.region "--from" $link.from | toJson }}
           env:
             - { name: TRIMTAB_ENDPOINTS, value: {{ include "trimtab.endpoints" $ | quote }} }
             - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }

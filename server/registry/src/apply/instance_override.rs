@@ -2,7 +2,6 @@
 
 use crate::model::notice::{NextStep, Notice, Verb};
 use crate::apply::routing::expect;
-use crate::guards::last_ready::rank;
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{AdjustInstance, Adjustment};
 use crate::model::event::Event;
@@ -115,20 +114,23 @@ impl Service {
 /// instance that takes calls is left.
 fn warn(service: &Service, instance: &Instance) -> Vec<Notice> {
     let group = instance.group();
-    let tally = service.tally();
-    let rank = |name: &GroupName| rank(service, &tally, name);
-    let Some(first) = tally.keys().filter_map(rank).min() else {
+    let tallies = service.tally();
+    let carrying = service
+        .route()
+        .map(|route| service.destination(route, &tallies).groups)
+        .unwrap_or_default();
+    if carrying.is_empty() {
         let (name, id) = (service.name(), instance.id());
         let text = format!("no instance of {name} is ready: all its calls fail");
         let undrain = NextStep::new("To end a drain", Verb::Undrain);
         return vec![Notice::new(text, undrain.service(name).target(id))];
-    };
+    }
+
     let weight = service.weight(group);
-    if weight == 0 || rank(group) == Some(first) {
+    if weight == 0 || carrying.contains(&group) {
         return Vec::new();
     }
-    let carrying = tally.keys().filter(|name| rank(name) == Some(first));
-    let carrying: Vec<&str> = carrying.map(GroupName::as_str).collect();
+    let carrying: Vec<&str> = carrying.into_iter().map(GroupName::as_str).collect();
     vec![format!(
         "group {group} has weight {}% and no ready instance: its calls go to {}",
         percent(weight),

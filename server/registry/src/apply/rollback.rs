@@ -12,6 +12,7 @@ use crate::model::notice::{NextStep, Notice, Verb};
 use crate::apply::shift::{Planned, unknown_group};
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{RollbackTarget, Undo};
+use crate::model::destination::Level;
 use crate::model::group::{Group, GroupState, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::name::{GroupName, ServiceName};
@@ -115,12 +116,13 @@ pub(crate) fn plan(
         Undo::Since(revision) => at_revision(service, *revision)?,
     };
     let route = earlier.route;
-    if !force && route.weights != current.weights && !takes_calls(&route, &tallies) {
+    let has_destination = takes_calls(&route, &tallies) || fails_over(service, &route, &rolled_back);
+    if !force && route.weights != current.weights && !has_destination {
         return Err(none_ready(service, current, &route));
     }
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
-    if takes_calls(&route, &tallies) && check_ready(service, current, &route).is_err() {
+    if takes_calls(&route, &tallies) && check_ready(service, current, &route, &rolled_back).is_err() {
         let text = format!(
             "the instances of {} are suspect. If they are down, calls fail or go to other groups, also \
              dark ones",
@@ -353,15 +355,24 @@ fn takes_calls(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
     weighted.any(|tally| tally.ready + tally.suspect > 0)
 }
 
-/// Refuses a planned rollback whose new weights have no READY instance.
+/// Whether the calls go to another region under `route`, once some groups are `rolled_back`.
+fn fails_over(service: &Service, route: &Route, rolled_back: &[GroupName]) -> bool {
+    let mut tallies = service.tally();
+    tallies.retain(|name, _| !rolled_back.contains(name));
+    service.destination(route, &tallies).level == Level::Remote
+}
+
+/// Refuses a planned rollback whose new weights have no READY instance, unless the calls then go to
+/// another region.
 pub(crate) fn check_ready(
     service: &Service,
     current: &Route,
     new: &Route,
+    rolled_back: &[GroupName],
 ) -> Result<(), Rejection> {
     let tallies = service.tally();
     let mut weighted = new.weights.iter().filter_map(|(name, _)| tallies.get(name));
-    if new.weights == current.weights || weighted.any(|tally| tally.ready > 0) {
+    if new.weights == current.weights || weighted.any(|tally| tally.ready > 0) || fails_over(service, new, rolled_back) {
         return Ok(());
     }
     Err(none_ready(service, current, new))

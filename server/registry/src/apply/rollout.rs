@@ -62,9 +62,10 @@ impl Registry {
     /// A control has no ready instance, or is gone.
     pub fn check_roll_back(&self, rollout: &Rollout) -> Result<(), Rejection> {
         for canary in &rollout.canaries {
-            if let Some(new) = self.plan_roll_back(canary, false)?.new {
+            let planned = self.plan_roll_back(canary, false)?;
+            if let Some(new) = planned.new {
                 let (service, current) = self.current(&canary.service, None)?;
-                rollback::check_ready(service, current, &new.route)?;
+                rollback::check_ready(service, current, &new.route, &planned.rolled_back)?;
             }
         }
         Ok(())

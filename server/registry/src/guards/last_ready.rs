@@ -2,67 +2,63 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::group::{GroupState, Tally};
+use crate::model::destination::{Destination, Level};
+use crate::model::group::Tally;
 use crate::model::instance::{Instance, Status};
 use crate::model::name::GroupName;
 use crate::model::rejection::Rejection;
+use crate::model::route::Route;
 use crate::model::service::Service;
 
-/// The rank of a group that is being torn down.
-const RETIRING: u8 = 3;
-
-/// The fallback rank of a group. Calls go to the groups with the lowest rank. `None`: the group
-/// takes no calls.
-pub(crate) fn rank(
-    service: &Service,
-    tally: &BTreeMap<GroupName, Tally>,
-    name: &GroupName,
-) -> Option<u8> {
-    let state = service.state_for_callers(service.group(name)?);
-    let is_ready = tally.get(name).is_some_and(|tally| tally.ready > 0);
-    if !is_ready || !service.route()?.policy.fallback.allows(state) {
-        return None;
-    }
-    match state {
-        GroupState::Active => Some(0),
-        GroupState::Standby => Some(1),
-        GroupState::Dark => Some(2),
-        GroupState::Retiring => Some(RETIRING),
-        GroupState::Remote => Some(RETIRING + 1),
-        GroupState::RolledBack => None,
-    }
-}
-
 impl Service {
-    /// Checks whether some ready instance still takes calls without the instances that leave.
-    /// `what` names them.
+    /// Where the calls go under `route`, if the groups have these instances.
+    pub(crate) fn destination<'a>(
+        &self,
+        route: &Route,
+        tallies: &'a BTreeMap<GroupName, Tally>,
+    ) -> Destination<&'a GroupName> {
+        let ready = tallies.iter().filter(|(_, tally)| tally.ready > 0);
+        Destination::among(ready.filter_map(|(name, _)| {
+            let state = self.state_for_callers(self.group(name)?);
+            Some((name, Level::new(state, route.weights.get(name), route.policy.fallback)))
+        }))
+    }
+
+    /// Checks that the calls can stay where they are served now, in this region or in another one,
+    /// without the instances that leave. `what` names these.
     pub(crate) fn check_ready_without(
         &self,
         what: &str,
         leaves: impl Fn(&Instance) -> bool,
     ) -> Result<(), Rejection> {
-        let mut tally = self.tally();
-        let takes_calls = |tally: &BTreeMap<GroupName, Tally>| {
-            let mut groups = tally.keys();
-            // The instances of a group that is being torn down stop soon.
-            groups.any(|name| rank(self, tally, name).is_some_and(|rank| rank < RETIRING))
-        };
-        if !takes_calls(&tally) {
+        let Some(route) = self.route() else {
             return Ok(());
-        }
-        let leaving = self.instances().filter(|instance| leaves(instance));
-        for instance in leaving.filter(|instance| instance.status() == Status::Ready) {
-            if let Some(group) = tally.get_mut(instance.group()) {
-                group.ready -= 1;
+        };
+
+        let mut tallies = self.tally();
+        let before = self.destination(route, &tallies).level;
+        for instance in self.instances() {
+            if instance.status() == Status::Ready
+                && leaves(instance)
+                && let Some(tally) = tallies.get_mut(instance.group())
+            {
+                tally.ready -= 1;
             }
         }
-        if takes_calls(&tally) {
-            Ok(())
-        } else {
-            Err(Rejection::LastReady {
+        let after = self.destination(route, &tallies).level;
+
+        // The instances of a group that is being torn down stop soon, so they do not count.
+        let loses_last = match before {
+            Level::Weighted | Level::Standby | Level::Dark => after >= Level::Retiring,
+            Level::Remote => after == Level::Nothing,
+            Level::Retiring | Level::Nothing => false,
+        };
+        if loses_last {
+            return Err(Rejection::LastReady {
                 service: self.name.clone(),
                 what: what.to_owned(),
-            })
+            });
         }
+        Ok(())
     }
 }

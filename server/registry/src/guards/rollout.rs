@@ -67,9 +67,13 @@ impl Registry {
             let Some(service) = self.service(&canary.service) else {
                 continue;
             };
-            service.check_canary(canary, share, step == rollout.plan.bake_step())?;
+
             // A small control is no reason to keep the calls of a step back on it.
             let is_return = rollout.has_shipped || Some(step) <= rollout.stepped_back_from;
+            if !is_return && Some(step) > rollout.step {
+                service.check_control_runs(canary)?;
+            }
+            service.check_canary(canary, share, step == rollout.plan.bake_step())?;
             if share > SAFE_SHARE_MAX && !is_return {
                 service.check_control(canary)?;
             }
@@ -98,6 +102,25 @@ impl Service {
         let cure = self.cure(&canary.controls, before - before / 4);
         let message =
             format!("{control} of service {service} cannot take all calls back: {has}. {cure}");
+        Err(Finding::new(Cause::ControlTooSmall, message))
+    }
+
+    /// Checks that a control has a ready instance. Otherwise the canary would get all calls at any
+    /// weight, and nothing could be compared with it.
+    ///
+    /// # Errors
+    /// No control has one.
+    pub fn check_control_runs(&self, canary: &Canary) -> Result<(), Finding> {
+        if self.capacity_of(&canary.controls) > 0 {
+            return Ok(());
+        }
+
+        let Canary { service, group, .. } = canary;
+        let control = canary.control_names();
+        let message = format!(
+            "{control} of service {service} has no ready instance, so {group} cannot be compared with \
+             it. Start instances of {control}. If {group} is the repair, promote it to all calls"
+        );
         Err(Finding::new(Cause::ControlTooSmall, message))
     }
 

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use trimtab_registry::destination::Level;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::route::{Route, WHOLE};
 use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
 use super::names::{self, Chosen, Transport};
-use crate::callers::views::fallback::{Coverage, Level};
+use crate::callers::views::fallback::{Coverage};
 
 /// Clusters and their weights, sorted by name. The weights are above 0 and their sum is a `u32`,
 /// because clients reject others.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use trimtab_registry::destination::Level;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName};
 use trimtab_registry::policy::Balancing;
@@ -16,7 +17,7 @@ use super::resources::{self, ClusterPolicy, Member, Resource, Weighting};
 use super::routing::{Details, Routing, Shares};
 use super::slow_start::STEPS;
 use super::zone_preference;
-use crate::callers::views::fallback::{Coverage, CoveredGroup, Level};
+use crate::callers::views::fallback::{Coverage, CoveredGroup};
 
 /// Maximum number of fallback endpoints of a service. Above it, clusters have no fallbacks.
 const FALLBACK_ENDPOINTS_MAX: usize = 100_000;

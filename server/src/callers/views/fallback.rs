@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 
+use trimtab_registry::destination::{Destination, Level};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::GroupName;
@@ -29,23 +30,6 @@ const PANIC_BELOW: u64 = 2;
 /// At least this number of SUSPECT instances, with more than half of the capacity of a
 /// level, count as alive.
 const ALIVE_MIN: usize = 3;
-
-/// Which kind of groups carries the calls, in the order of preference.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Level {
-    /// Groups with weight.
-    Weighted,
-    /// Groups that had weight before.
-    Standby,
-    /// Groups that never had weight.
-    Dark,
-    /// Groups being torn down.
-    Retiring,
-    /// Groups with the instances of another region.
-    Remote,
-    /// No instance can be called.
-    Nothing,
-}
 
 /// The groups of one service, and the part of its calls that each gets.
 #[derive(Debug)]
@@ -129,15 +113,7 @@ impl<'a> CoveredGroup<'a> {
         CoveredGroup {
             name,
             state,
-            level: match state {
-                _ if route.weights.get(name) > 0 => Level::Weighted,
-                _ if !route.policy.fallback.allows(state) => Level::Nothing,
-                GroupState::Standby | GroupState::Active => Level::Standby,
-                GroupState::Dark => Level::Dark,
-                GroupState::RolledBack => Level::Nothing,
-                GroupState::Remote => Level::Remote,
-                GroupState::Retiring => Level::Retiring,
-            },
+            level: Level::new(state, route.weights.get(name), route.policy.fallback),
             weight: 0,
             members: Vec::new(),
             ready_capacity: 0,
@@ -169,9 +145,7 @@ impl<'a> CoveredGroup<'a> {
 /// The first level at which a group has any capacity.
 fn first_level(groups: &[CoveredGroup<'_>], capacity: impl Fn(&CoveredGroup<'_>) -> u64) -> Level {
     let able = groups.iter().filter(|group| capacity(group) > 0);
-    able.map(|group| group.level)
-        .min()
-        .unwrap_or(Level::Nothing)
+    Destination::among(able.map(|group| (group, group.level))).level
 }
 
 /// Whether most instances of a level are SUSPECT, probably because they lost their connection to

@@ -95,10 +95,19 @@ impl SourceWriter {
         };
         let known = set.known.filter(is_of_use);
         let known = known.map(|known| convert::reported_service(known, at_ms));
+
+        let mut put = self.valid(&service, set.instances, &mut result.refused);
+        if self.key.source.is_link() {
+            for local in handle.registry().take_local_addresses(&service, &mut put) {
+                let reason = format!("an instance in this region has the address {}", local.address);
+                result.refused.push(refused(local.id.as_str(), &reason));
+            }
+        }
+
         let complete = SyncInstances {
             term: self.key.term,
             source: self.key.source.clone(),
-            put: self.valid(&service, set.instances, &mut result.refused),
+            put,
             service,
             remove: Vec::new(),
             known: known.transpose().map_err(from_invalid)?.map(Box::new),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use trimtab_registry::destination::Level;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::pod_metadata::{BYPASS_KEY, TEMPLATE_KEY};
 use trimtab_proto::v1::{Alarm, AlarmKind};
@@ -9,7 +10,7 @@ use trimtab_registry::printable::quoted;
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, command};
-use crate::callers::views::fallback::{Coverage, Level};
+use crate::callers::views::fallback::{Coverage};
 use crate::monitor::stored_state::StoredState;
 
 /// Adds the alarms of a service of a source, and corrects the others.

@@ -48,7 +48,15 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
             ..alarm(AlarmKind::CheckOverdue, message)
         });
     }
-    if let Err(finding) = service.check_control(canary) {
+    if service.check_control_runs(canary).is_err() {
+        let control = canary.control_names();
+        let message = format!("the rollout of {group} makes no step, because {control} has no ready instance");
+        alarms.push(Alarm {
+            advice: format!("Start instances of {control}. If {group} is the repair, give it all calls without a verdict"),
+            action: action(Verb::PromoteAll, name, group.as_str()),
+            ..alarm(AlarmKind::TooFewInstances, message)
+        });
+    } else if let Err(finding) = service.check_control(canary) {
         let limit = percent(SAFE_SHARE_MAX);
         alarms.push(Alarm {
             advice: format!(

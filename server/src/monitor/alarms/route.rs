@@ -1,5 +1,6 @@
 //! Alarms about a route: it names a group without a ready instance, or it is outdated (pure).
 
+use trimtab_registry::destination::Level;
 use trimtab_registry::notice::Verb;
 use trimtab_proto::eureka;
 use trimtab_proto::v1::{Action, Alarm, AlarmKind};
@@ -9,7 +10,7 @@ use trimtab_registry::route::{Route, shares};
 use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm, command};
-use crate::callers::views::fallback::{Coverage, CoveredGroup, Level};
+use crate::callers::views::fallback::{Coverage, CoveredGroup};
 
 /// The alarm about a restored route, after instances have `reported` a newer one.
 pub(super) fn outdated(view: &ServiceView, reported: &Route) -> Alarm {

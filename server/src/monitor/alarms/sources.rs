@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use trimtab_registry::notice::Verb;
-use trimtab_proto::link;
 use trimtab_proto::v1::{Alarm, AlarmKind, SilentNamespace, SourceStatus};
 use trimtab_registry::printable::quoted;
+use trimtab_registry::source::SourceName;
 use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm, command, since};
@@ -14,7 +14,12 @@ use super::{action, alarm, command, since};
 const SILENT_AFTER: Duration = Duration::from_secs(30);
 
 pub(in crate::monitor) fn is_silent(source: &SourceStatus) -> bool {
-    silent(source, 0).next().is_some()
+    source.silent_for() >= Some(SILENT_AFTER) || silent(source, 0).next().is_some()
+}
+
+/// A link has another alarm, in each service that allows it.
+fn is_link(source: &str) -> bool {
+    SourceName::parse(source).is_ok_and(|name| name.is_link())
 }
 
 /// The alarms of a source and of its namespaces.
@@ -59,6 +64,10 @@ fn of_namespace(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Optio
 }
 
 fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
+    if is_link(&source.name) {
+        return None;
+    }
+
     let time = source.silent_for().filter(|time| *time >= SILENT_AFTER)?;
     let SourceStatus {
         name, instances, ..
@@ -68,25 +77,6 @@ fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
     );
     let seconds = time.as_secs();
     let alarm = match source.problem.as_str() {
-        problem if name.starts_with(link::PREFIX) => {
-            let (cause, advice) = match problem {
-                "" => (
-                    "no process of it is connected".to_owned(),
-                    "Start `trimtab link`",
-                ),
-                problem => (
-                    quoted(problem),
-                    "Repair the network to the other region, or its registry",
-                ),
-            };
-            let message = format!(
-                "{name} has been broken for {seconds} s: {cause}. Its {instances} instances stay as they were. After 10 minutes they are removed, unless they are needed"
-            );
-            Alarm {
-                advice: advice.to_owned(),
-                ..alarm(AlarmKind::SourceSilent, message)
-            }
-        }
         "" => Alarm {
             advice: "Start its sync. If the source is gone for good".to_owned(),
             action: command(format!("trimtab source remove {name}")),

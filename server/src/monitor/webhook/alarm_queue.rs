@@ -18,6 +18,9 @@ const SYMPTOM_ENDS_MS: u64 = 20_000;
 /// problems again.
 const ELECTION_SETTLES_MS: u64 = 60_000;
 
+/// A link imports the instances of a service within this time after `source allow`.
+const LINK_STARTS_MS: u64 = 10_000;
+
 /// The most events of one alarm that wait. An alarm can begin and end all the time.
 const QUEUED_MAX: usize = 8;
 
@@ -56,6 +59,8 @@ impl AlarmQueue {
             AlarmKind::NoLeader => false,
             // The rollout waits for a deploy job that has ended, and has no event for that.
             AlarmKind::CheckOverdue => true,
+            // No call fails yet, so an operator would notice it only in the outage.
+            AlarmKind::FailoverBroken => true,
             _ => changed.alarm.severity() == Severity::Critical,
         };
         if !needs_person {
@@ -125,6 +130,7 @@ impl AlarmQueue {
         let age_ms = status_ms.abs_diff(changed.at_ms);
         match changed.alarm.kind() {
             AlarmKind::CallsFail | AlarmKind::ServiceDown if age_ms < CAUSE_KNOWN_MS => Decision::Wait,
+            AlarmKind::FailoverBroken if age_ms < LINK_STARTS_MS => Decision::Withhold,
             _ => self.decide_symptom(subject, &changed.alarm, status_ms),
         }
     }

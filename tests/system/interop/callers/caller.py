@@ -13,6 +13,7 @@ ends, and ends with the last one.
 import http.client
 import itertools
 import json
+import os
 import queue
 import sys
 import threading
@@ -50,6 +51,8 @@ def grpc_calls(target, host):
     import grpc.experimental
 
     options = [("grpc.default_authority", host)] if host else []
+    if os.environ.get("KEEPALIVE"):
+        options += [("grpc.keepalive_time_ms", 10_000), ("grpc.keepalive_timeout_ms", 5_000), ("grpc.http2.ping_timeout_ms", 5_000)]
     # Uses TLS for the instances that serve it, if the bootstrap has a certificate.
     credentials = grpc.experimental.insecure_channel_credentials()
     if target.startswith("xds:"):

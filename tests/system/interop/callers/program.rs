@@ -35,6 +35,14 @@ pub(crate) fn grpcio(ground: &Ground<'_>, calls: &Calls) -> Process {
     python(ground, "grpcio", &format!("xds:///{SERVICE}"), RATE, calls)
 }
 
+/// The same with gRPC's keepalive, which finds an instance that hangs.
+pub(crate) fn grpcio_with_keepalive(ground: &Ground<'_>, calls: &Calls) -> Process {
+    let mut python = command(&ground.installs.python);
+    python.args([PYTHON, &format!("xds:///{SERVICE}"), &RATE.to_string(), SERVICE]);
+    python.env("KEEPALIVE", "1");
+    start(ground, "grpcio-with-keepalive", python, calls)
+}
+
 /// Starts a Node.js caller that connects to the registry over xDS. `xds_client` is the package with
 /// its xDS client.
 pub(crate) fn grpc_js(ground: &Ground<'_>, xds_client: &str, calls: &Calls) -> Process {

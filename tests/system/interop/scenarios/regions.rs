@@ -1,84 +1,187 @@
-//! All local instances are stopped, and later killed. Each time the calls go to another region, and
-//! then return.
+//! A failover to another region in an outage, as docs/guides/regions.md describes it.
 
 use std::path::Path;
+use std::time::Duration;
 
-use trimtab_tests::eventually::wait_until;
+use trimtab_proto::v1::{AlarmKind, RolloutState};
+use trimtab_tests::eventually::{wait_at_most, wait_until};
+use trimtab_tests::process::Process;
 
+use crate::TRIMTAB;
 use crate::callers::Kind;
 use crate::calls::now;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
+use crate::stage::{Stage, harness};
 
-const LOCAL: [&str; 2] = ["a", "b"];
+/// The instances of each release. Mass-expiry protection begins at three.
+const SIZE: usize = 6;
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let other = directory.join("west");
-    std::fs::create_dir_all(&other).expect("a directory");
-    let (mut west, mut east) = (Stage::single(&other), Stage::single(directory));
-    for id in LOCAL {
-        west.add("w1", id);
-        east.add("v1", id);
+/// An instance serves one call at a time, so a single one cannot take the calls of all callers.
+const LIMITED: [&str; 3] = ["--serial", "--latency", "3ms"];
+
+/// The setting that the guide advises for a registry with a link.
+const SHORT_HOLD: [&str; 1] = ["--mass-expiry-hold=5s"];
+
+const CALLERS: [Kind; 4] = [Kind::Crate, Kind::Envoy, Kind::GrpcGo, Kind::Dns];
+
+/// The longest time that a failover takes with the default settings, and some reserve.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(150);
+
+/// Two regions. The link imports the instances of `west` into `east`.
+struct Regions {
+    east: Stage,
+    west: Stage,
+}
+
+impl Regions {
+    /// East runs the release v1, and west w1.
+    fn start(directory: &Path, flags: &[&str]) -> Self {
+        let region = |name: &str, group| {
+            let directory = directory.join(name);
+            std::fs::create_dir_all(&directory).expect("a directory");
+            let registry = harness(1, &directory).flags(flags).spawn(TRIMTAB);
+            let mut stage = Stage::with(registry, &directory);
+            add_release(&mut stage, group);
+            stage
+        };
+
+        let regions = Self {
+            east: region("east", "v1"),
+            west: region("west", "w1"),
+        };
+        regions.east.registry.print(&["source", "allow", SERVICE, "link.west"]);
+        regions.east.registry.print(&["policy", SERVICE, "--fallback", "standby"]);
+        regions
     }
-    east.registry
-        .print(&["source", "allow", SERVICE, "link.west"]);
-    let _link = east.registry.start_command(&[
-        "link",
-        "west",
-        SERVICE,
-        "--from",
-        &west.registry.endpoints(),
-    ]);
-    wait_until("the imported instances", || {
-        (east.console.status()?.instances.len() == 4).then_some(())
-    });
-    east.call(
-        &[Kind::Crate, Kind::Envoy, Kind::GrpcGo, Kind::Dns],
-        installs,
-    );
 
-    for is_killed in [false, true] {
-        let began = now();
-        for id in LOCAL {
-            if is_killed {
-                east.instances.kill(id)
-            } else {
-                east.instances.stop(id)
-            }
-        }
-        for caller in &east.callers {
-            east.turned(caller, began, "to call the other region", |call| {
-                call.is_to("w1") && call.error.is_none()
+    /// Starts the link, and waits until it has imported a whole release.
+    fn link(&self) -> Process {
+        let from = self.west.registry.endpoints();
+        let link = self.east.registry.start_command(&["link", "west", "--from", &from]);
+        wait_until("the imported instances", || {
+            (self.east.console.status()?.instances.len() == 2 * SIZE).then_some(())
+        });
+        link
+    }
+
+    fn has_alarm(&self, kind: AlarmKind) -> bool {
+        let status = wait_until("the status", || self.east.console.status());
+        status.alarms.iter().any(|alarm| alarm.kind() == kind)
+    }
+
+    /// Waits until the calls of each caller in east succeed at this release. Prints how long after
+    /// `since` its last failed call began.
+    fn until_served_by(&self, release: &str, since: f64) {
+        for caller in &self.east.callers {
+            let served = wait_at_most(FAILOVER_LIMIT, || {
+                let newest = caller.calls.newest(50, since)?;
+                newest.iter().all(|call| call.is_to(release) && call.error.is_none()).then_some(())
             });
-            let failed = caller.calls.failures_since(began);
-            let last = failed
-                .iter()
-                .map(|call| call.began - began)
-                .fold(0.0, f64::max);
-            println!(
-                "  {}, killed {is_killed}: {} calls failed, the last after {last:.1} s",
-                caller.kind,
-                failed.len()
-            );
-            assert!(
-                is_killed || failed.is_empty(),
-                "{}: {:?}",
-                caller.kind,
-                failed[0]
-            );
+            assert!(served.is_some(), "{} does not call {release}", caller.kind);
         }
-        let returned = now();
-        for id in LOCAL {
-            east.add("v1", id);
+
+        for caller in &self.east.callers {
+            let failed = caller.calls.failures_since(since);
+            let last = failed.iter().map(|call| call.began - since).fold(0.0, f64::max);
+            println!("  {} to {release}: {} calls failed, the last after {last:.1} s", caller.kind, failed.len());
         }
-        for caller in &east.callers {
-            east.turned(caller, returned, "to return", |call| call.is_to("v1"));
-            assert!(
-                caller.calls.failures_since(returned).is_empty(),
-                "{}",
-                caller.kind
-            );
+    }
+
+    fn assert_no_failure_since(&self, since: f64) {
+        for caller in &self.east.callers {
+            let failed = caller.calls.failures_since(since);
+            assert!(failed.is_empty(), "{}: {:?}", caller.kind, failed[0]);
+        }
+    }
+}
+
+fn ids(group: &str) -> impl Iterator<Item = String> {
+    (0..SIZE).map(move |number| format!("{group}-{number}"))
+}
+
+fn add_release(stage: &mut Stage, group: &str) {
+    for id in ids(group) {
+        stage.instances.start(&stage.console, group, &id, &LIMITED);
+    }
+}
+
+pub(crate) fn outage(installs: &Installs, directory: &Path) {
+    let mut regions = Regions::start(directory, &SHORT_HOLD);
+    add_release(&mut regions.west, "w2");
+    regions.west.console.switch("w2");
+
+    // Before: a failover that would not work has an alarm.
+    assert!(regions.has_alarm(AlarmKind::FailoverBroken));
+    let _link = regions.link();
+    assert!(!regions.has_alarm(AlarmKind::FailoverBroken));
+    regions.east.call(&CALLERS, installs);
+
+    // Start: all instances in east are killed.
+    let killed = now();
+    ids("v1").for_each(|id| regions.east.instances.kill(&id));
+    regions.until_served_by("w2", killed);
+    assert!(regions.has_alarm(AlarmKind::FailedOver));
+
+    // During: the release in west is killed too, and its standby group takes over.
+    let killed = now();
+    ids("w2").for_each(|id| regions.west.instances.kill(&id));
+    regions.until_served_by("w1", killed);
+
+    // Repair: a rollout cannot judge a release now, so this bad one gets no call.
+    let calm = now();
+    let east = &mut regions.east;
+    east.instances.start(&east.console, "v2", "bad", &["--fail", "100%"]);
+    east.registry.print(&["rollout", "start", SERVICE, "v2", "--no-wait"]);
+    let rollout = east.console.status().and_then(|status| status.rollout);
+    assert_eq!(rollout.expect("a rollout").state(), RolloutState::Starting);
+    east.registry.print(&["rollback", SERVICE, "v2"]);
+
+    // Return: a new group is dark until all its instances are ready.
+    add_release(east, "v3");
+    regions.until_served_by("w1", calm);
+    regions.east.console.switch("v3");
+    regions.until_served_by("v3", calm);
+    regions.assert_no_failure_since(calm);
+}
+
+/// The instances in east drain one after another, and no call fails.
+pub(crate) fn planned(installs: &Installs, directory: &Path) {
+    let mut regions = Regions::start(directory, &[]);
+    let _link = regions.link();
+    // With limited instances, the last ones would be overloaded.
+    regions.east.add("v1", "unlimited");
+    ids("v1").for_each(|id| regions.east.instances.stop(&id));
+    regions.east.call(&CALLERS, installs);
+
+    let began = now();
+    regions.east.instances.stop("unlimited");
+    regions.until_served_by("w1", began);
+
+    let returned = now();
+    regions.east.add("v1", "unlimited");
+    regions.until_served_by("v1", returned);
+    regions.assert_no_failure_since(began);
+}
+
+/// Prints the times for the table of the guide.
+pub(crate) fn measure(installs: &Installs, directory: &Path) {
+    for (settings, flags) in [("default", &[][..]), ("advised", &SHORT_HOLD)] {
+        for fault in ["killed", "frozen"] {
+            println!("{fault} instances, with the {settings} settings");
+            let mut regions = Regions::start(&directory.join(format!("{settings}-{fault}")), flags);
+            let _link = regions.link();
+            regions.east.call(&CALLERS, installs);
+            regions.east.call(&[Kind::Grpcio, Kind::GrpcioWithKeepalive], installs);
+
+            let began = now();
+            for id in ids("v1") {
+                match fault {
+                    "killed" => regions.east.instances.kill(&id),
+                    _ => regions.east.instances.freeze(&id),
+                }
+            }
+            regions.until_served_by("w1", began);
         }
     }
 }

@@ -113,7 +113,7 @@ impl<'a> Region<'a> {
     fn link_from(&self, other: &Region<'_>) -> Process {
         let (name, from) = (other.name, other.registry.endpoints());
         self.json(&format!("source allow cart link.{name}"));
-        self.start(&format!("link {name} cart --from {from}"))
+        self.start(&format!("link {name} --from {from}"))
     }
 
     fn imported(&self) -> Vec<String> {
@@ -128,7 +128,7 @@ impl<'a> Region<'a> {
     fn is_link_silent(&self) -> bool {
         let status = self.json("status cart");
         let mut alarms = status["alarms"].as_array().into_iter().flatten();
-        alarms.any(|alarm| alarm["kind"] == "source_silent")
+        alarms.any(|alarm| alarm["kind"] == "failover_broken")
     }
 
     fn until_linked(&self, id: &str) {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use crate::model::notice::Verb;
 use crate::model::limits::{NAMESPACES_MAX, SERVICES_MAX};
-use crate::model::name::ServiceName;
+use crate::model::command::SyncedInstance;
+use crate::model::name::{Address, ServiceName};
 use crate::model::rejection::Rejection;
 use crate::model::service::Service;
 use crate::model::source::{SourceName, SourceNamespace};
@@ -42,6 +43,29 @@ impl Registry {
         self.allowed_in(service)
             .iter()
             .any(|from| !from.source.is_link())
+    }
+
+    /// Removes the instances whose address an instance of this region has, and returns them. A call
+    /// to such an address would not reach the other region.
+    ///
+    /// It knows the instances with a lease of all services, and the Pods of `service`.
+    pub fn take_local_addresses(
+        &self,
+        service: &ServiceName,
+        imported: &mut Vec<SyncedInstance>,
+    ) -> Vec<SyncedInstance> {
+        let of_service: BTreeSet<&Address> = self
+            .service(service)
+            .into_iter()
+            .flat_map(Service::instances)
+            .filter(|instance| !instance.group().is_remote())
+            .map(|instance| instance.address())
+            .collect();
+
+        let is_local = |new: &mut SyncedInstance| {
+            of_service.contains(&new.address) || self.addresses().contains(&new.address)
+        };
+        imported.extract_if(.., is_local).collect()
     }
 
     /// Allows a namespace. Returns false if it was allowed before.

@@ -1,11 +1,12 @@
 //! Tests of which groups carry the calls when instances are missing.
 
+use trimtab_registry::destination::Level;
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::view::ServiceView;
 
 use super::testing::Catalog;
-use super::{Coverage, Level};
+use super::{Coverage};
 
 /// The level, and the groups that carry calls: `v1=9000:2` has the weight 9000 and 2 instances.
 fn carriers(view: &ServiceView) -> (Level, String) {

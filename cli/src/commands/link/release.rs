@@ -1,0 +1,115 @@
+//! Chooses the release of the other region that a link imports (pure).
+
+use trimtab_proto::v1::{self, Instance, InstanceStatus, View};
+use trimtab_registry::destination::{Destination, Level};
+use trimtab_registry::group::GroupState;
+use trimtab_registry::policy::FallbackPolicy;
+
+/// The groups that get the calls of a view, each with its ready capacity.
+pub(super) fn destination(view: &View) -> Destination<(&str, u64)> {
+    let route = view.route();
+    let policy = match route.policy.unwrap_or_default().fallback() {
+        v1::FallbackPolicy::None => FallbackPolicy::None,
+        v1::FallbackPolicy::Standby => FallbackPolicy::Standby,
+        v1::FallbackPolicy::Dark | v1::FallbackPolicy::Unspecified => FallbackPolicy::Dark,
+    };
+
+    Destination::among(view.groups.iter().filter_map(|group| {
+        let state = match group.state() {
+            v1::GroupState::Active => GroupState::Active,
+            v1::GroupState::Standby => GroupState::Standby,
+            v1::GroupState::Dark | v1::GroupState::Unspecified => GroupState::Dark,
+            v1::GroupState::Retiring => GroupState::Retiring,
+            v1::GroupState::RolledBack => GroupState::RolledBack,
+            v1::GroupState::Remote => GroupState::Remote,
+        };
+        let weight = route.weights.iter().find(|weight| weight.group == group.name);
+        let level = Level::new(state, weight.map_or(0, |weight| weight.basis_points), policy);
+
+        let capacity: u64 = ready(view, &group.name).map(|instance| u64::from(instance.capacity)).sum();
+        (capacity > 0).then_some(((group.name.as_str(), capacity), level))
+    }))
+}
+
+/// Of the groups that get the other region's own calls, this is the oldest that has at least half
+/// the capacity of the largest. During a rollout that is the control, unless it has shrunk.
+///
+/// No release that a rollout has never judged is imported, and nothing that the other region has
+/// imported itself.
+pub(super) fn to_import(view: &View) -> Option<&str> {
+    let Destination { level, groups } = destination(view);
+    if matches!(level, Level::Dark | Level::Remote) {
+        return None;
+    }
+
+    // The route has the order of its groups, newest first. A view does not have the ages of standby
+    // groups, so the largest of them is taken.
+    let order = &view.route().bucket_order;
+    let largest = groups.iter().map(|(_, capacity)| *capacity).max()?;
+    groups
+        .into_iter()
+        .filter(|(_, capacity)| capacity * 2 >= largest)
+        .max_by_key(|(name, capacity)| (order.iter().position(|other| other == name), *capacity))
+        .map(|(name, _)| name)
+}
+
+pub(super) fn ready<'a>(view: &'a View, group: &'a str) -> impl Iterator<Item = &'a Instance> {
+    view.instances
+        .iter()
+        .filter(move |instance| instance.group == group && instance.status() == InstanceStatus::Ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_proto::v1::GroupState::{Active, Dark, Remote, Standby};
+    use trimtab_proto::v1::{Group, GroupWeight, Route};
+
+    use super::*;
+
+    /// Each group has its state and the number of its ready instances. The oldest comes first.
+    fn imported(groups: &[(&str, v1::GroupState, usize)]) -> Option<String> {
+        let mut view = View::default();
+        let mut route = Route::default();
+        for (name, state, ready) in groups {
+            view.groups.push(Group {
+                name: name.to_string(),
+                state: (*state).into(),
+            });
+            let instance = Instance {
+                group: name.to_string(),
+                capacity: 100,
+                status: InstanceStatus::Ready.into(),
+                ..Instance::default()
+            };
+            view.instances.extend(vec![instance; *ready]);
+
+            if *state == Active {
+                route.bucket_order.insert(0, name.to_string());
+                route.weights.push(GroupWeight {
+                    group: name.to_string(),
+                    basis_points: 5_000,
+                });
+            }
+        }
+        view.route = Some(route);
+        to_import(&view).map(str::to_owned)
+    }
+
+    #[test]
+    fn control_is_imported_unless_it_has_shrunk() {
+        assert_eq!(imported(&[("v1", Active, 3), ("v2", Active, 6)]).unwrap(), "v1");
+        assert_eq!(imported(&[("v1", Active, 2), ("v2", Active, 6)]).unwrap(), "v2");
+    }
+
+    #[test]
+    fn standby_group_is_imported_when_it_gets_the_calls() {
+        assert_eq!(imported(&[("v1", Standby, 6), ("v2", Active, 1)]).unwrap(), "v2");
+        assert_eq!(imported(&[("v1", Standby, 6), ("v2", Active, 0)]).unwrap(), "v1");
+    }
+
+    #[test]
+    fn dark_and_remote_groups_are_never_imported() {
+        assert_eq!(imported(&[("v1", Active, 0), ("v2", Dark, 6)]), None);
+        assert_eq!(imported(&[("v1", Active, 0), ("link.east", Remote, 6)]), None);
+    }
+}
