@@ -72,7 +72,11 @@ pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
     let mut fields = Vec::new();
     for (package, _) in PACKAGES {
         let mut attributes = Attributes::default();
-        for file in descriptors.file.iter().filter(|file| file.package() == package) {
+        for file in descriptors
+            .file
+            .iter()
+            .filter(|file| file.package() == package)
+        {
             attributes.add_scope("", &file.message_type, &file.enum_type);
         }
 
@@ -205,7 +209,9 @@ fn for_reading(field: &FieldDescriptorProto) -> String {
 fn rust_path(type_name: &str) -> String {
     let (name, module) = PACKAGES
         .iter()
-        .find_map(|(package, module)| Some((type_name.strip_prefix(&format!(".{package}."))?, module)))
+        .find_map(|(package, module)| {
+            Some((type_name.strip_prefix(&format!(".{package}."))?, module))
+        })
         .expect("a type of the API");
 
     let mut parts: Vec<&str> = name.split('.').collect();

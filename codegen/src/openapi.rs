@@ -101,10 +101,11 @@ fn add_referenced(value: &Value, all: &Map<String, Value>, used: &mut Map<String
 
 fn schemas_of_messages() -> Map<String, Value> {
     let files = protox::compile(PROTO, [crate::root().join("proto")]).expect("valid .proto files");
-    let public = files
-        .file
-        .iter()
-        .filter(|file| json::PACKAGES.iter().any(|(name, _)| file.package() == *name));
+    let public = files.file.iter().filter(|file| {
+        json::PACKAGES
+            .iter()
+            .any(|(name, _)| file.package() == *name)
+    });
     let mut schemas = Map::new();
     let mut flattened = Vec::new();
     for file in public {

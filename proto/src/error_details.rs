@@ -117,10 +117,12 @@ impl ErrorDetails {
 
         // `tonic_types` encodes only Google's own types of details.
         let mut encoded = pb::Status::decode(status.details()).unwrap_or_default();
-        encoded.details.extend(self.actions.iter().map(|action| Any {
-            type_url: ACTION_TYPE.to_owned(),
-            value: action.encode_to_vec(),
-        }));
+        encoded
+            .details
+            .extend(self.actions.iter().map(|action| Any {
+                type_url: ACTION_TYPE.to_owned(),
+                value: action.encode_to_vec(),
+            }));
         Status::with_details(code, status.message(), encoded.encode_to_vec().into())
     }
 }

@@ -6,8 +6,18 @@ use trimtab_registry::notice::{NextStep, Notice, Verb};
 /// The action for a verb. `target` is its group, instance or namespace. An empty name becomes a
 /// word in capitals, and such an action is only a command line.
 pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
-    let target_or = |placeholder| if target.is_empty() { placeholder } else { target };
-    let name = if service.is_empty() { "SERVICE" } else { service };
+    let target_or = |placeholder| {
+        if target.is_empty() {
+            placeholder
+        } else {
+            target
+        }
+    };
+    let name = if service.is_empty() {
+        "SERVICE"
+    } else {
+        service
+    };
     let group = target_or("GROUP");
     let instance = target_or("ID");
     let namespace = target_or("SOURCE/NAMESPACE");
@@ -18,26 +28,59 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
         Verb::ListInstances => (ActionKind::Command, format!("resolve {name}")),
         Verb::History => (ActionKind::Command, format!("history {name}")),
         Verb::Canary => (ActionKind::Command, format!("canary {name} {group}")),
-        Verb::Shift => (ActionKind::Command, format!("shift {name} GROUP=PERCENT...")),
+        Verb::Shift => (
+            ActionKind::Command,
+            format!("shift {name} GROUP=PERCENT..."),
+        ),
         Verb::Switch => (ActionKind::Switch, format!("switch {name} {group}")),
-        Verb::RetrySwitch => (ActionKind::Command, format!("switch {name} {group} --retry")),
+        Verb::RetrySwitch => (
+            ActionKind::Command,
+            format!("switch {name} {group} --retry"),
+        ),
         Verb::Rollback => (ActionKind::Rollback, format!("rollback {name} {group}")),
-        Verb::ForceRollback => (ActionKind::Command, format!("rollback {name} {group} --force")),
+        Verb::ForceRollback => (
+            ActionKind::Command,
+            format!("rollback {name} {group} --force"),
+        ),
         Verb::Teardown => (ActionKind::Command, format!("teardown {name} {group}")),
         Verb::ForgetUnused => (ActionKind::Command, "forget --unused 30d".to_owned()),
-        Verb::Drain => (ActionKind::Drain, format!("instance drain {name} {instance}")),
-        Verb::Undrain => (ActionKind::Undrain, format!("instance undrain {name} {instance}")),
+        Verb::Drain => (
+            ActionKind::Drain,
+            format!("instance drain {name} {instance}"),
+        ),
+        Verb::Undrain => (
+            ActionKind::Undrain,
+            format!("instance undrain {name} {instance}"),
+        ),
         Verb::ListRollouts => (ActionKind::Command, "rollout status".to_owned()),
         Verb::RolloutStatus => (ActionKind::ShowService, format!("rollout status {name}")),
-        Verb::StartRollout => (ActionKind::StartRollout, format!("rollout start {name} {group}")),
-        Verb::RetryRollout => (ActionKind::RetryRollout, format!("rollout start {name} {group} --retry")),
+        Verb::StartRollout => (
+            ActionKind::StartRollout,
+            format!("rollout start {name} {group}"),
+        ),
+        Verb::RetryRollout => (
+            ActionKind::RetryRollout,
+            format!("rollout start {name} {group} --retry"),
+        ),
         Verb::AwaitRollout => (ActionKind::Command, format!("rollout wait {name} {group}")),
-        Verb::Promote => (ActionKind::Promote, format!("rollout promote {name} {group}")),
-        Verb::PromoteAll => (ActionKind::PromoteAll, format!("rollout promote {name} {group} --all")),
+        Verb::Promote => (
+            ActionKind::Promote,
+            format!("rollout promote {name} {group}"),
+        ),
+        Verb::PromoteAll => (
+            ActionKind::PromoteAll,
+            format!("rollout promote {name} {group} --all"),
+        ),
         Verb::Abort => (ActionKind::Abort, format!("rollout abort {name} {group}")),
         Verb::ListSources => (ActionKind::Command, "source list".to_owned()),
-        Verb::AllowSource => (ActionKind::Command, format!("source allow {name} {namespace}")),
-        Verb::DenySource => (ActionKind::Command, format!("source deny {name} {namespace}")),
+        Verb::AllowSource => (
+            ActionKind::Command,
+            format!("source allow {name} {namespace}"),
+        ),
+        Verb::DenySource => (
+            ActionKind::Command,
+            format!("source deny {name} {namespace}"),
+        ),
         Verb::RestoreIdentity => (ActionKind::Command, "auth restore IDENTITY".to_owned()),
         Verb::ClusterStatus => (ActionKind::Command, "cluster status".to_owned()),
     };
@@ -78,7 +121,10 @@ pub(crate) fn text(notice: &Notice) -> String {
 }
 
 /// The texts of the state machine's warnings, and then the `others`.
-pub(crate) fn warnings(notices: &[Notice], others: impl IntoIterator<Item = String>) -> Vec<String> {
+pub(crate) fn warnings(
+    notices: &[Notice],
+    others: impl IntoIterator<Item = String>,
+) -> Vec<String> {
     notices.iter().map(text).chain(others).collect()
 }
 

@@ -152,7 +152,10 @@ fn versions_are_named_once() {
     let mut manifests = Vec::new();
     files(&root(), "Cargo.toml", &mut manifests);
     for path in manifests {
-        let workspaces = [root().join("Cargo.toml"), root().join("tests/fuzz/libfuzzer/Cargo.toml")];
+        let workspaces = [
+            root().join("Cargo.toml"),
+            root().join("tests/fuzz/libfuzzer/Cargo.toml"),
+        ];
         if workspaces.contains(&path) {
             continue;
         }

@@ -125,9 +125,7 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
         };
         let metrics = service::inspect(admin, &status, &request).await?;
         report.checks.extend(service::checks(&status, &metrics));
-        report
-            .checks
-            .extend(service::links(&status));
+        report.checks.extend(service::links(&status));
         report
             .checks
             .extend(service::alarms(std::slice::from_ref(&status)));
@@ -135,7 +133,9 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
 
         report.metrics = metrics.found();
         if let (Some(inspected), None) = (&report.metrics, &args.instance) {
-            report.checks.extend(service::other_releases(admin, &status, inspected).await?);
+            report
+                .checks
+                .extend(service::other_releases(admin, &status, inspected).await?);
         }
 
         report.rollout = forecast::describe(&status, report.metrics.as_ref());

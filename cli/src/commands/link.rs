@@ -138,7 +138,10 @@ impl Link {
         loop {
             match here.sources().await {
                 Ok(list) => {
-                    let own = list.allowed.into_iter().filter(|allowed| allowed.source == self.name);
+                    let own = list
+                        .allowed
+                        .into_iter()
+                        .filter(|allowed| allowed.source == self.name);
                     return Ok(own.map(|allowed| allowed.service).collect());
                 }
                 Err(error @ Error::PermissionDenied(_)) => return Err(error.into()),

@@ -23,7 +23,14 @@ pub(crate) fn text(indent: &str, alarm: &Alarm) -> String {
         text += &wrapped(&below, PLAIN, &format!("{sentence}."));
     }
     match &alarm.action {
-        Some(action) => text + &with_command(&below, PLAIN, &format!("{}:", alarm.advice), &action.command),
+        Some(action) => {
+            text + &with_command(
+                &below,
+                PLAIN,
+                &format!("{}:", alarm.advice),
+                &action.command,
+            )
+        }
         None if alarm.advice.is_empty() => text,
         None => text + &wrapped(&below, PLAIN, &alarm.advice),
     }
@@ -46,9 +53,9 @@ mod tests {
             message: "v44 fails 29.9% of its 609 calls, v41 0.0%".into(),
             advice: "If v44 is new".into(),
             action: Some(Action {
- command: "trimtab rollback catalog v44".into(),
- ..Action::default()
- }),
+                command: "trimtab rollback catalog v44".into(),
+                ..Action::default()
+            }),
             ..Alarm::default()
         };
         assert_eq!(

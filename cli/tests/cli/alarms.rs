@@ -98,7 +98,10 @@ fn rollback_is_advised_only_if_the_failures_began_with_the_release() {
 
     let mut releases = Vec::new();
     let mut action_after_switch = |group, failed| {
-        releases.push(start(&registry, &["demo", "server", "catalog", group, group, "--fail", failed]));
+        releases.push(start(
+            &registry,
+            &["demo", "server", "catalog", group, group, "--fail", failed],
+        ));
         registry.json(&["switch", "catalog", group]);
         let status = registry.until(&["status", "catalog"], |status| {
             status["settles_within_ms"].is_null() && alarm(status, "calls_fail").is_some()
@@ -106,7 +109,10 @@ fn rollback_is_advised_only_if_the_failures_began_with_the_release() {
         alarm(&status, "calls_fail").unwrap()["action"]["command"].clone()
     };
     assert_eq!(action_after_switch("v45", "10%"), json!(null));
-    assert_eq!(action_after_switch("v46", "60%"), "trimtab rollback catalog v46");
+    assert_eq!(
+        action_after_switch("v46", "60%"),
+        "trimtab rollback catalog v46"
+    );
 }
 
 #[test]

@@ -54,7 +54,9 @@ fn alarms(status: &Value) -> impl Iterator<Item = &Value> {
 
 /// The commands that these alarms advise.
 fn commands(status: &Value) -> Vec<&str> {
-    alarms(status).filter_map(|alarm| alarm["action"]["command"].as_str()).collect()
+    alarms(status)
+        .filter_map(|alarm| alarm["action"]["command"].as_str())
+        .collect()
 }
 
 /// The services that have `cause` as their likely cause.
@@ -93,14 +95,24 @@ fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
         shown.split_whitespace().collect::<Vec<_>>().join(" ")
     };
     let (symptom, cause) = (shown("a-front"), shown("stock"));
-    assert!(symptom.contains("cause is stock, which it calls through cart"), "{symptom}");
+    assert!(
+        symptom.contains("cause is stock, which it calls through cart"),
+        "{symptom}"
+    );
     assert!(!symptom.contains(rollback), "{symptom}");
-    for text in ["This affects a-front, cart", "stock changed to v4 100%", "(sale)"] {
+    for text in [
+        "This affects a-front, cart",
+        "stock changed to v4 100%",
+        "(sale)",
+    ] {
         assert!(cause.contains(text), "{cause}");
     }
 
     let first = events.recv_timeout(WAIT_TIMEOUT).unwrap();
-    assert_eq!(first["data"]["alarm"]["action"]["command"], rollback, "{first}");
+    assert_eq!(
+        first["data"]["alarm"]["action"]["command"], rollback,
+        "{first}"
+    );
     registry.json(&["rollback", "stock", "v4"]);
     let second = events.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_eq!(second["type"], "alarm.ended", "{second}");
@@ -117,13 +129,24 @@ fn caller_gives_no_advice_about_a_rollout_whose_old_release_fails() {
     ]
     .map(|line| start(&registry, line));
     registry.json(&["policy", "stock", "--eject-after", "off"]);
-    registry.json(&["rollout", "start", "stock", "v2", "--steps=50%", "--no-wait"]);
+    registry.json(&[
+        "rollout",
+        "start",
+        "stock",
+        "v2",
+        "--steps=50%",
+        "--no-wait",
+    ]);
     let _caller = start(&registry, "demo caller cart --rate 50");
 
     registry.until(&["status"], |status| {
         let advised = commands(status);
-        assert!(!advised.contains(&"trimtab rollback stock v2"), "{status:#}");
-        symptoms(status, "stock") == ["cart"] && advised == ["trimtab rollout promote stock v2 --all"]
+        assert!(
+            !advised.contains(&"trimtab rollback stock v2"),
+            "{status:#}"
+        );
+        symptoms(status, "stock") == ["cart"]
+            && advised == ["trimtab rollout promote stock v2 --all"]
     });
 }
 
@@ -139,18 +162,26 @@ fn innocent_release_is_not_blamed_for_a_dependency_without_instances() {
     ]
     .map(|line| start(&registry, line));
     registry.json(&["switch", "cart", "v2"]);
-    registry.until(&["status", "cart"], |status| status["groups"][1]["calls"].as_u64() > Some(100));
+    registry.until(&["status", "cart"], |status| {
+        status["groups"][1]["calls"].as_u64() > Some(100)
+    });
 
     assert_eq!(stock.terminate(), Some(0));
-    let status = registry.until(&["status"], |status| symptoms(status, "stock") == ["cart", "front"]);
+    let status = registry.until(&["status"], |status| {
+        symptoms(status, "stock") == ["cart", "front"]
+    });
     assert_eq!(commands(&status), [""; 0], "{status:#}");
 }
 
 #[test]
 fn dependency_without_an_alarm_is_no_cause() {
     let registry = Harness::replicas(1).spawn(TRIMTAB);
-    let _caches = ["v1", "v2"]
-        .map(|group| start(&registry, &format!("demo server cache {group} {group} --not-found 30%")));
+    let _caches = ["v1", "v2"].map(|group| {
+        start(
+            &registry,
+            &format!("demo server cache {group} {group} --not-found 30%"),
+        )
+    });
     let front = start(&registry, "demo server front v1 v1 --calls cache");
     let _caller = start(&registry, "demo caller front --rate 50");
     registry.json(&["switch", "cache", "v2"]);

@@ -159,16 +159,27 @@ fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
     let (east, west) = (start_registry(), start_registry());
     let _here = server(&east, "v7");
     let _link = east.start_command(&["link", "west", "--from", &west.endpoints()]);
-    east.until(&["source", "list"], |list| list["sources"][0]["name"] == "link.west");
+    east.until(&["source", "list"], |list| {
+        list["sources"][0]["name"] == "link.west"
+    });
 
     east.json(&["source", "allow", "cart", "link.west"]);
-    assert!(has_alarm(&east.json(&["status", "cart"]), "failover_broken"));
+    assert!(has_alarm(
+        &east.json(&["status", "cart"]),
+        "failover_broken"
+    ));
     let checked = east.run(&["check", "cart"]).stdout;
-    assert!(checked.contains("× alarms: cart: cart cannot fail over"), "{checked}");
+    assert!(
+        checked.contains("× alarms: cart: cart cannot fail over"),
+        "{checked}"
+    );
 
     let _there = server(&west, "v1");
     until_imported(&east, &["link.west.v1-0"]);
-    assert!(!has_alarm(&east.json(&["status", "cart"]), "failover_broken"));
+    assert!(!has_alarm(
+        &east.json(&["status", "cart"]),
+        "failover_broken"
+    ));
 }
 
 #[test]
@@ -176,15 +187,23 @@ fn link_refuses_its_own_registry() {
     let east = start_registry();
     let refused = east.run(&["link", "west", "--from", &east.endpoints()]);
     assert_eq!(refused.code, Some(3), "{}", refused.stderr);
-    assert!(refused.stderr.contains("registry of this region"), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("registry of this region"),
+        "{}",
+        refused.stderr
+    );
 }
 
 #[test]
 fn instance_with_a_local_address_is_left_out() {
     let (east, west) = (start_registry(), start_registry());
     let _here = east.register("cart", "v1", "a", "127.0.0.1:9");
-    let _there = [("a", "127.0.0.1:9"), ("b", "127.0.0.2:9"), ("c", "127.0.0.3:9")]
-        .map(|(id, address)| west.register("cart", "v1", id, address));
+    let _there = [
+        ("a", "127.0.0.1:9"),
+        ("b", "127.0.0.2:9"),
+        ("c", "127.0.0.3:9"),
+    ]
+    .map(|(id, address)| west.register("cart", "v1", id, address));
     let _link = link(&east, "west", &west);
     until_imported(&east, &["link.west.b", "link.west.c"]);
 
@@ -211,10 +230,18 @@ fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
     east.json(&["rollout", "start", "cart", "v9", "--no-wait"]);
     let status = east.json(&["status", "cart"]);
     assert_eq!(status["rollout"]["state"], "starting", "{status:#}");
-    assert!(status.to_string().contains("trimtab rollout promote cart v9 --all"), "{status:#}");
+    assert!(
+        status
+            .to_string()
+            .contains("trimtab rollout promote cart v9 --all"),
+        "{status:#}"
+    );
 
     east.json(&["rollout", "promote", "cart", "v9", "--all"]);
-    assert_eq!(east.json(&["status", "cart"])["route"]["weights"]["v9"], 10_000);
+    assert_eq!(
+        east.json(&["status", "cart"])["route"]["weights"]["v9"],
+        10_000
+    );
 }
 
 #[cfg(feature = "full")]

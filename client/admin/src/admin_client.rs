@@ -359,7 +359,9 @@ impl AdminClient {
     /// The id of the cluster, which is drawn when a registry is created or restored.
     pub async fn cluster_id(&self) -> Result<u64, Error> {
         let replica = self.read("GetReplicaId", |channel| async move {
-            cluster(channel).get_replica_id(wire::GetReplicaIdRequest {}).await
+            cluster(channel)
+                .get_replica_id(wire::GetReplicaIdRequest {})
+                .await
         });
         Ok(replica.await?.cluster_id)
     }

@@ -314,8 +314,6 @@ pub struct DependencyTotals {
     pub total: ::core::option::Option<DependencyCalls>,
     #[prost(message, optional, tag = "6")]
     pub recent: ::core::option::Option<DependencyCalls>,
-    #[prost(uint64, tag = "7")]
-    pub failing_millis: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DependencyCalls {

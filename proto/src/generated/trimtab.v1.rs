@@ -2022,30 +2022,16 @@ pub struct Alarm {
     pub since: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(string, tag = "7")]
     pub message: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "10")]
+    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, tag = "8")]
     pub advice: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "9")]
+    pub action: ::core::option::Option<Action>,
     #[prost(string, tag = "14")]
     pub likely_cause: ::prost::alloc::string::String,
-    #[prost(oneof = "alarm::Action", tags = "9, 10, 11, 12, 13")]
-    pub action: ::core::option::Option<alarm::Action>,
-}
-/// Nested message and enum types in `Alarm`.
-pub mod alarm {
-    #[derive(serde::Serialize)]
-    #[serde(rename_all = "snake_case")]
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Action {
-        #[prost(message, tag = "9")]
-        Rollback(super::GroupRef),
-        #[prost(message, tag = "10")]
-        Switch(super::GroupRef),
-        #[prost(message, tag = "11")]
-        Undrain(super::InstanceRef),
-        #[prost(string, tag = "12")]
-        Command(::prost::alloc::string::String),
-        #[prost(message, tag = "13")]
-        Drain(super::InstanceRef),
-    }
+    #[prost(string, repeated, tag = "15")]
+    pub affected: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2057,11 +2043,75 @@ pub struct GroupRef {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InstanceRef {
-    #[prost(string, tag = "1")]
-    pub service: ::prost::alloc::string::String,
+pub struct Action {
+    #[prost(enumeration = "ActionKind", tag = "1")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::ActionKind, _, _>")]
+    pub kind: i32,
     #[prost(string, tag = "2")]
-    pub instance_id: ::prost::alloc::string::String,
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub target: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub command: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ActionKind {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Command = 1,
+    ShowService = 2,
+    Rollback = 3,
+    Switch = 4,
+    Drain = 5,
+    Undrain = 6,
+    StartRollout = 7,
+    RetryRollout = 8,
+    Promote = 9,
+    PromoteAll = 10,
+    Abort = 11,
+}
+impl ActionKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ACTION_KIND_UNSPECIFIED",
+            Self::Command => "ACTION_KIND_COMMAND",
+            Self::ShowService => "ACTION_KIND_SHOW_SERVICE",
+            Self::Rollback => "ACTION_KIND_ROLLBACK",
+            Self::Switch => "ACTION_KIND_SWITCH",
+            Self::Drain => "ACTION_KIND_DRAIN",
+            Self::Undrain => "ACTION_KIND_UNDRAIN",
+            Self::StartRollout => "ACTION_KIND_START_ROLLOUT",
+            Self::RetryRollout => "ACTION_KIND_RETRY_ROLLOUT",
+            Self::Promote => "ACTION_KIND_PROMOTE",
+            Self::PromoteAll => "ACTION_KIND_PROMOTE_ALL",
+            Self::Abort => "ACTION_KIND_ABORT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ACTION_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "ACTION_KIND_COMMAND" => Some(Self::Command),
+            "ACTION_KIND_SHOW_SERVICE" => Some(Self::ShowService),
+            "ACTION_KIND_ROLLBACK" => Some(Self::Rollback),
+            "ACTION_KIND_SWITCH" => Some(Self::Switch),
+            "ACTION_KIND_DRAIN" => Some(Self::Drain),
+            "ACTION_KIND_UNDRAIN" => Some(Self::Undrain),
+            "ACTION_KIND_START_ROLLOUT" => Some(Self::StartRollout),
+            "ACTION_KIND_RETRY_ROLLOUT" => Some(Self::RetryRollout),
+            "ACTION_KIND_PROMOTE" => Some(Self::Promote),
+            "ACTION_KIND_PROMOTE_ALL" => Some(Self::PromoteAll),
+            "ACTION_KIND_ABORT" => Some(Self::Abort),
+            _ => None,
+        }
+    }
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -2107,6 +2157,7 @@ pub enum AlarmKind {
     Unspecified = 0,
     ServiceDown = 1,
     FailedOver = 57,
+    FailoverBroken = 59,
     GroupDown = 2,
     TooFewInstances = 3,
     InstancesSuspect = 5,
@@ -2154,6 +2205,7 @@ impl AlarmKind {
             Self::Unspecified => "ALARM_KIND_UNSPECIFIED",
             Self::ServiceDown => "ALARM_KIND_SERVICE_DOWN",
             Self::FailedOver => "ALARM_KIND_FAILED_OVER",
+            Self::FailoverBroken => "ALARM_KIND_FAILOVER_BROKEN",
             Self::GroupDown => "ALARM_KIND_GROUP_DOWN",
             Self::TooFewInstances => "ALARM_KIND_TOO_FEW_INSTANCES",
             Self::InstancesSuspect => "ALARM_KIND_INSTANCES_SUSPECT",
@@ -2198,6 +2250,7 @@ impl AlarmKind {
             "ALARM_KIND_UNSPECIFIED" => Some(Self::Unspecified),
             "ALARM_KIND_SERVICE_DOWN" => Some(Self::ServiceDown),
             "ALARM_KIND_FAILED_OVER" => Some(Self::FailedOver),
+            "ALARM_KIND_FAILOVER_BROKEN" => Some(Self::FailoverBroken),
             "ALARM_KIND_GROUP_DOWN" => Some(Self::GroupDown),
             "ALARM_KIND_TOO_FEW_INSTANCES" => Some(Self::TooFewInstances),
             "ALARM_KIND_INSTANCES_SUSPECT" => Some(Self::InstancesSuspect),
@@ -4748,6 +4801,7 @@ pub enum QueryResult {
     Usable = 1,
     Empty = 2,
     Failed = 3,
+    Unanswered = 4,
 }
 impl QueryResult {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4760,6 +4814,7 @@ impl QueryResult {
             Self::Usable => "QUERY_RESULT_USABLE",
             Self::Empty => "QUERY_RESULT_EMPTY",
             Self::Failed => "QUERY_RESULT_FAILED",
+            Self::Unanswered => "QUERY_RESULT_UNANSWERED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4769,6 +4824,7 @@ impl QueryResult {
             "QUERY_RESULT_USABLE" => Some(Self::Usable),
             "QUERY_RESULT_EMPTY" => Some(Self::Empty),
             "QUERY_RESULT_FAILED" => Some(Self::Failed),
+            "QUERY_RESULT_UNANSWERED" => Some(Self::Unanswered),
             _ => None,
         }
     }
@@ -7763,248 +7819,5 @@ pub mod sources_server {
     pub const SERVICE_NAME: &str = "trimtab.v1.Sources";
     impl<T> tonic::server::NamedService for SourcesServer<T> {
         const NAME: &'static str = SERVICE_NAME;
-    }
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Overview {
-    #[prost(message, repeated, tag = "1")]
-    pub services: ::prost::alloc::vec::Vec<DescribeResponse>,
-    #[prost(bool, tag = "2")]
-    pub more: bool,
-    #[prost(bool, tag = "3")]
-    pub possibly_stale: bool,
-    #[prost(message, repeated, tag = "4")]
-    pub alarms: ::prost::alloc::vec::Vec<Alarm>,
-    #[prost(uint32, tag = "5")]
-    pub hidden: u32,
-    #[prost(uint32, tag = "6")]
-    pub total: u32,
-    #[prost(uint32, tag = "7")]
-    pub matching: u32,
-    #[prost(uint32, tag = "8")]
-    pub unhealthy: u32,
-    #[prost(message, repeated, tag = "9")]
-    pub rollouts: ::prost::alloc::vec::Vec<Rollout>,
-    #[prost(message, optional, tag = "10")]
-    #[serde(serialize_with = "crate::json::timestamp")]
-    pub at: ::core::option::Option<::prost_types::Timestamp>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct InstanceList {
-    #[prost(message, repeated, tag = "1")]
-    pub instances: ::prost::alloc::vec::Vec<InstanceDetail>,
-    #[prost(message, repeated, tag = "2")]
-    pub drained: ::prost::alloc::vec::Vec<DrainedInstance>,
-    #[prost(bool, tag = "3")]
-    pub possibly_stale: bool,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CallerList {
-    #[prost(message, repeated, tag = "1")]
-    pub callers: ::prost::alloc::vec::Vec<CallerDetail>,
-    #[prost(uint32, tag = "2")]
-    pub total: u32,
-    #[prost(uint32, tag = "3")]
-    pub confirmed: u32,
-    #[prost(uint64, tag = "4")]
-    pub route_revision: u64,
-    #[prost(string, repeated, tag = "5")]
-    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ServiceMap {
-    #[prost(message, repeated, tag = "1")]
-    pub services: ::prost::alloc::vec::Vec<DescribeResponse>,
-    #[prost(message, repeated, tag = "2")]
-    pub dependencies: ::prost::alloc::vec::Vec<Dependency>,
-    #[prost(message, optional, tag = "3")]
-    #[serde(rename = "window_ms", serialize_with = "crate::json::milliseconds")]
-    pub window: ::core::option::Option<::prost_types::Duration>,
-    #[prost(uint32, tag = "4")]
-    pub total: u32,
-    #[prost(uint32, tag = "5")]
-    pub omitted: u32,
-    #[prost(uint64, repeated, tag = "6")]
-    pub unreachable_replicas: ::prost::alloc::vec::Vec<u64>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Dependency {
-    #[prost(string, tag = "1")]
-    pub caller_service: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub caller_group: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub service: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "4")]
-    pub calls: u64,
-    #[prost(uint64, tag = "5")]
-    pub errors: u64,
-    #[prost(message, optional, tag = "6")]
-    #[serde(rename = "latency_mean_ms", serialize_with = "crate::json::milliseconds")]
-    pub latency_mean: ::core::option::Option<::prost_types::Duration>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallerDetail {
-    #[prost(string, tag = "1")]
-    pub caller_id: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub kind: ::prost::alloc::string::String,
-    #[prost(string, tag = "4")]
-    pub zone: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "5")]
-    pub replica_id: u64,
-    #[prost(uint64, tag = "6")]
-    pub revision: u64,
-    #[prost(bool, tag = "7")]
-    pub confirmed: bool,
-    #[prost(message, optional, tag = "8")]
-    #[serde(rename = "behind_for_ms", serialize_with = "crate::json::milliseconds")]
-    pub behind_for: ::core::option::Option<::prost_types::Duration>,
-    #[prost(string, tag = "9")]
-    pub refusal: ::prost::alloc::string::String,
-    #[prost(string, tag = "10")]
-    pub part_of: ::prost::alloc::string::String,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LoadHistory {
-    #[prost(message, repeated, tag = "1")]
-    pub periods: ::prost::alloc::vec::Vec<LoadPeriod>,
-    #[prost(message, optional, tag = "2")]
-    #[serde(serialize_with = "crate::json::timestamp")]
-    pub since: ::core::option::Option<::prost_types::Timestamp>,
-    #[prost(message, optional, tag = "3")]
-    #[serde(serialize_with = "crate::json::timestamp")]
-    pub until: ::core::option::Option<::prost_types::Timestamp>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LoadPeriod {
-    #[prost(message, optional, tag = "1")]
-    #[serde(serialize_with = "crate::json::timestamp")]
-    pub at: ::core::option::Option<::prost_types::Timestamp>,
-    #[prost(message, optional, tag = "2")]
-    #[serde(rename = "length_ms", serialize_with = "crate::json::milliseconds")]
-    pub length: ::core::option::Option<::prost_types::Duration>,
-    #[prost(bool, tag = "3")]
-    pub partial: bool,
-    #[prost(message, repeated, tag = "4")]
-    pub groups: ::prost::alloc::vec::Vec<GroupCalls>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GroupCalls {
-    #[prost(string, tag = "1")]
-    pub group: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub calls: u32,
-    #[prost(uint32, tag = "3")]
-    pub errors: u32,
-    #[prost(message, optional, tag = "4")]
-    #[serde(rename = "latency_p50_ms", serialize_with = "crate::json::milliseconds")]
-    pub latency_p50: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "5")]
-    #[serde(rename = "latency_p99_ms", serialize_with = "crate::json::milliseconds")]
-    pub latency_p99: ::core::option::Option<::prost_types::Duration>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Timeline {
-    #[prost(message, repeated, tag = "1")]
-    pub entries: ::prost::alloc::vec::Vec<TimelineEntry>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TimelineEntry {
-    #[prost(message, optional, tag = "1")]
-    #[serde(serialize_with = "crate::json::timestamp")]
-    pub at: ::core::option::Option<::prost_types::Timestamp>,
-    #[prost(enumeration = "TimelineKind", tag = "2")]
-    #[serde(serialize_with = "crate::json::name::<crate::v1::TimelineKind, _, _>")]
-    pub kind: i32,
-    #[prost(string, tag = "3")]
-    pub subject: ::prost::alloc::string::String,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Session {
-    #[prost(string, tag = "1")]
-    #[serde(serialize_with = "crate::json::null_if_empty")]
-    pub identity: ::prost::alloc::string::String,
-    #[prost(bool, tag = "2")]
-    pub may_change: bool,
-    #[prost(uint64, tag = "3")]
-    pub replica_id: u64,
-    #[prost(string, tag = "4")]
-    pub version: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "5")]
-    #[serde(serialize_with = "crate::json::timestamp")]
-    pub at: ::core::option::Option<::prost_types::Timestamp>,
-    #[prost(string, repeated, tag = "6")]
-    pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(string, tag = "7")]
-    pub cluster_name: ::prost::alloc::string::String,
-    #[prost(btree_map = "string, string", tag = "8")]
-    pub links: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-}
-#[derive(serde::Serialize)]
-#[serde(rename_all = "snake_case")]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum TimelineKind {
-    #[serde(rename = "unknown")]
-    Unspecified = 0,
-    Joined = 1,
-    Suspect = 2,
-    Revived = 3,
-    Draining = 4,
-    Undrained = 5,
-    Removed = 6,
-    AlarmBegan = 7,
-    AlarmEnded = 8,
-}
-impl TimelineKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "TIMELINE_KIND_UNSPECIFIED",
-            Self::Joined => "TIMELINE_KIND_JOINED",
-            Self::Suspect => "TIMELINE_KIND_SUSPECT",
-            Self::Revived => "TIMELINE_KIND_REVIVED",
-            Self::Draining => "TIMELINE_KIND_DRAINING",
-            Self::Undrained => "TIMELINE_KIND_UNDRAINED",
-            Self::Removed => "TIMELINE_KIND_REMOVED",
-            Self::AlarmBegan => "TIMELINE_KIND_ALARM_BEGAN",
-            Self::AlarmEnded => "TIMELINE_KIND_ALARM_ENDED",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "TIMELINE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "TIMELINE_KIND_JOINED" => Some(Self::Joined),
-            "TIMELINE_KIND_SUSPECT" => Some(Self::Suspect),
-            "TIMELINE_KIND_REVIVED" => Some(Self::Revived),
-            "TIMELINE_KIND_DRAINING" => Some(Self::Draining),
-            "TIMELINE_KIND_UNDRAINED" => Some(Self::Undrained),
-            "TIMELINE_KIND_REMOVED" => Some(Self::Removed),
-            "TIMELINE_KIND_ALARM_BEGAN" => Some(Self::AlarmBegan),
-            "TIMELINE_KIND_ALARM_ENDED" => Some(Self::AlarmEnded),
-            _ => None,
-        }
     }
 }

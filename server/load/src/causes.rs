@@ -65,7 +65,12 @@ impl FailedCalls {
     /// Adds the failed calls from `caller` to `service`.
     pub fn add(&mut self, caller: ServiceName, service: ServiceName, errors: u64) {
         if errors > 0 && caller != service {
-            let sum = self.0.entry(caller).or_default().entry(service).or_default();
+            let sum = self
+                .0
+                .entry(caller)
+                .or_default()
+                .entry(service)
+                .or_default();
             *sum = sum.saturating_add(errors);
         }
     }

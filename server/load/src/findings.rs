@@ -131,10 +131,15 @@ impl Evidence<'_> {
             return false;
         };
 
-        let mut rates = self.excesses(scope, &Subject::Service).map(|(_, excess)| excess.rate);
-        rates.find(|rate| rate.faults >= FAILED_MIN).is_some_and(|now| {
-            now.part() > FAULTS_ALARM.above(around.before.part()) && !now.is_clearly_above(around.after)
-        })
+        let mut rates = self
+            .excesses(scope, &Subject::Service)
+            .map(|(_, excess)| excess.rate);
+        rates
+            .find(|rate| rate.faults >= FAILED_MIN)
+            .is_some_and(|now| {
+                now.part() > FAULTS_ALARM.above(around.before.part())
+                    && !now.is_clearly_above(around.after)
+            })
     }
 
     /// The findings for a change of the weights, in which the `gaining` releases are compared only

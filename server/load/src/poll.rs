@@ -1,7 +1,6 @@
 //! The totals of all replicas at one time, and the calls between two such polls.
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::Duration;
 
 use trimtab_proto::internal::v1::{
     CallTotals, DependencyTotals, LoadResponse, LoadTotals, ServiceLoadTotals,

@@ -17,10 +17,10 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Cause, Finding, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
-use crate::moves::Dependency;
 use crate::checkpoint::finding_to_wire;
 use crate::judge::Judge;
 use crate::metrics::ScrapeTarget;
+use crate::moves::Dependency;
 use crate::queries::{Queries, QueryTarget};
 use crate::step::{MINUTE, interval_seconds};
 
@@ -161,7 +161,13 @@ impl Controller {
 
     /// Ends the intervals that are due. `registry` is the one of the tick. `troubled` has the
     /// services with alarms. `now_ms` is the wall clock.
-    pub fn judge(&mut self, registry: &Registry, poll: &Poll, troubled: &Troubled, now_ms: u64) -> Vec<Decision> {
+    pub fn judge(
+        &mut self,
+        registry: &Registry,
+        poll: &Poll,
+        troubled: &Troubled,
+        now_ms: u64,
+    ) -> Vec<Decision> {
         let failed_calls = poll.failed_calls();
         let mut decisions = Vec::new();
         for (id, tracked) in &mut self.rollouts {

@@ -16,11 +16,11 @@ use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
-use crate::moves::Dependency;
 use crate::analysis::{Analysis, Moment};
 use crate::assessment::Classification;
 use crate::checkpoint::{finding_to_wire, stored_checkpoint, unjudged_service};
 use crate::metrics::ScrapeTarget;
+use crate::moves::Dependency;
 use crate::moves::{self, Action, Decided, Situation};
 use crate::queries::{Queries, QueryTarget};
 use crate::sides::Sides;

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{debug, info};
-use trimtab_registry::destination::Level;
 use trimtab_registry::command::{Command, SyncInstances};
+use trimtab_registry::destination::Level;
 use trimtab_registry::instance::Status;
 use trimtab_registry::service::Service;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::text::Identity;
 
-use crate::callers::views::fallback::{Coverage};
+use crate::callers::views::fallback::Coverage;
 use crate::cluster::Cluster;
 use crate::instances::Instances;
 use crate::tasks::ticks;

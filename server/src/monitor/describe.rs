@@ -97,10 +97,18 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
     service_health::sum_up(match state {
         ServiceState::Routed(view) => {
             let mut described = routed(view, facts.load.of(name), details, &callers);
-            let sources = facts.registry.allowed_in(name).iter().map(|from| &from.source);
-            described.alarms.extend(sources.filter(|source| source.is_link()).filter_map(|link| {
-                alarms::failover::broken(view, link, &facts.of_replicas.silent_sources)
-            }));
+            let sources = facts
+                .registry
+                .allowed_in(name)
+                .iter()
+                .map(|from| &from.source);
+            described.alarms.extend(
+                sources
+                    .filter(|source| source.is_link())
+                    .filter_map(|link| {
+                        alarms::failover::broken(view, link, &facts.of_replicas.silent_sources)
+                    }),
+            );
             described
         }
         ServiceState::Unrouted(revision, groups) => {

@@ -23,9 +23,9 @@ use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::Monitor;
 use crate::monitor::alarms::causes::{self, Incidents};
-use crate::monitor::overview::RegistryStatus;
 use crate::monitor::alarms::{self, certificates, other_replicas};
 use crate::monitor::describe::{Facts, ServiceFacts, ServiceState, describe, lists};
+use crate::monitor::overview::RegistryStatus;
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::stored_state::StoredState;
 use crate::raft::transport::query::ASK_TIMEOUT;
@@ -80,7 +80,7 @@ impl Monitor {
             described.warnings = facts.acks.warnings().collect();
             described
                 .alarms
-                .extend(alarms::callers::unknown(facts.acks.reasons_to_wait));
+                .extend(alarms::callers::unknown(facts.acks.reasons_to_wait.clone()));
         }
         let silent = &facts.of_replicas.silent_sources;
         described
@@ -97,7 +97,11 @@ impl Monitor {
         } else {
             None
         };
-        self.explain_incidents(std::slice::from_mut(&mut described), others.as_deref(), &facts);
+        self.explain_incidents(
+            std::slice::from_mut(&mut described),
+            others.as_deref(),
+            &facts,
+        );
 
         Ok(DescribeResponse {
             possibly_stale: facts.possibly_stale,
@@ -135,7 +139,11 @@ impl Monitor {
         ));
         alarms::sort(&mut alarms);
 
-        let mut services: Vec<_> = facts.services.iter().map(|service| describe(service, &facts)).collect();
+        let mut services: Vec<_> = facts
+            .services
+            .iter()
+            .map(|service| describe(service, &facts))
+            .collect();
         self.explain_incidents(&mut services, self.last_status().as_deref(), &facts);
 
         let last = facts.services.last();

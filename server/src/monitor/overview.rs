@@ -8,9 +8,11 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use tonic::Status;
 use trimtab_proto::HIDDEN_AFTER;
+use trimtab_proto::screens::v1alpha1::Overview;
 use trimtab_proto::urgency::sort_by_urgency;
-use trimtab_proto::screens::v1alpha1::{Overview};
-use trimtab_proto::v1::{Alarm, DescribeAllRequest, DescribeResponse, Rollout, RouteChange, ServiceHealth, ServiceTotals};
+use trimtab_proto::v1::{
+    Alarm, DescribeAllRequest, DescribeResponse, Rollout, RouteChange, ServiceHealth, ServiceTotals,
+};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
@@ -135,7 +137,11 @@ impl RegistryStatus {
             .collect();
         changes.sort_by_key(|change| Reverse(change.revision));
 
-        changes.into_iter().take(CHANGES_MAX).map(|change| convert::change(change)).collect()
+        changes
+            .into_iter()
+            .take(CHANGES_MAX)
+            .map(|change| convert::change(change))
+            .collect()
     }
 
     fn has_instance_with(&self, service: &DescribeResponse, search: &str) -> bool {

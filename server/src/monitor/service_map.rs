@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tonic::Status;
 use trimtab_load::load::LOAD_WINDOW;
 use trimtab_proto::screens::v1alpha1::{Dependency, ServiceMap};
-use trimtab_proto::v1::{ServiceHealth};
+use trimtab_proto::v1::ServiceHealth;
 use trimtab_registry::name::ServiceName;
 
 use crate::convert;

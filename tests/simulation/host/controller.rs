@@ -127,7 +127,12 @@ impl Host {
         for silent in polling.waits_for {
             polling.poll.add(silent, None);
         }
-        for decision in controller.judge(&polling.registry, &polling.poll, &Default::default(), self.now) {
+        for decision in controller.judge(
+            &polling.registry,
+            &polling.poll,
+            &Default::default(),
+            self.now,
+        ) {
             match decision {
                 Decision::Move(command) => self.done.moves.push(DecidedMove {
                     term: polling.term,

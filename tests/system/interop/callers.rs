@@ -105,7 +105,9 @@ impl Caller {
         let running: Vec<Box<dyn Send + Sync>> = match kind {
             Kind::Crate => vec![Box::new(ours::start(&ground.registry.endpoints(), &calls))],
             Kind::Grpcio => vec![Box::new(program::grpcio(ground, &calls))],
-            Kind::GrpcioWithKeepalive => vec![Box::new(program::grpcio_with_keepalive(ground, &calls))],
+            Kind::GrpcioWithKeepalive => {
+                vec![Box::new(program::grpcio_with_keepalive(ground, &calls))]
+            }
             Kind::GrpcJs => vec![Box::new(program::grpc_js(ground, GRPC_JS_XDS, &calls))],
             Kind::GrpcGo | Kind::GrpcJava => vec![Box::new(steady::start(kind, ground, &calls))],
             Kind::Envoy => {

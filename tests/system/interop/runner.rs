@@ -38,9 +38,11 @@ pub(crate) fn run() -> ExitCode {
     });
     let mut trials: Vec<Trial> = together.chain(alone).collect();
     let all = trials.len() as u64;
-    trials.extend(MEASUREMENTS.iter().map(|scenario| {
-        Trial::test(scenario.name, || play(scenario)).with_ignored_flag(true)
-    }));
+    trials.extend(
+        MEASUREMENTS
+            .iter()
+            .map(|scenario| Trial::test(scenario.name, || play(scenario)).with_ignored_flag(true)),
+    );
 
     let conclusion = libtest_mimic::run(&arguments, trials);
     let problems = page::check(&table::rows(), conclusion.num_passed == all);

@@ -22,7 +22,10 @@ pub(super) fn rate(status: &DescribeResponse) -> f64 {
 }
 
 /// `None` if a rollout would see no calls.
-pub(super) fn describe(status: &DescribeResponse, metrics: Option<&InspectMetricsResponse>) -> Option<String> {
+pub(super) fn describe(
+    status: &DescribeResponse,
+    metrics: Option<&InspectMetricsResponse>,
+) -> Option<String> {
     let (totals, rate) = (status.totals.unwrap_or_default(), rate(status));
     let mut signals = Vec::new();
     if totals.calls > 0 && !totals.is_scraped {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
 use trimtab_proto::v1::{
-    AlarmKind, DescribeResponse, FallbackPolicy, GroupState, InstanceDetail, InspectMetricsRequest,
-    InspectMetricsResponse, InstanceStatus, QueryResult,
+    AlarmKind, DescribeResponse, FallbackPolicy, GroupState, InspectMetricsRequest,
+    InspectMetricsResponse, InstanceDetail, InstanceStatus, QueryResult,
 };
 use trimtab_proto::{metrics_endpoint, urgency};
 
@@ -75,9 +75,9 @@ pub(super) async fn other_releases(
         }
 
         let mut instances = status.instances.iter().map(InstanceDetail::instance);
-        let Some(instance) = instances
-            .find(|instance| instance.group == group.name && instance.status() == InstanceStatus::Ready)
-        else {
+        let Some(instance) = instances.find(|instance| {
+            instance.group == group.name && instance.status() == InstanceStatus::Ready
+        }) else {
             continue;
         };
 
@@ -114,7 +114,9 @@ pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Ch
         .map(|query| match query.result() {
             QueryResult::Usable => Check::passed(NAME, query.message),
             QueryResult::Failed | QueryResult::Unanswered => Check::failed(NAME, query.message, ""),
-            QueryResult::Empty | QueryResult::Unspecified => Check::warning(NAME, query.message, ""),
+            QueryResult::Empty | QueryResult::Unspecified => {
+                Check::warning(NAME, query.message, "")
+            }
         });
     Ok(checks.collect())
 }
@@ -157,7 +159,10 @@ pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
                     format!("To allow them: trimtab policy {service} --fallback standby"),
                 )
             } else {
-                Check::passed("failover", format!("ready instances of {}: {}", link.name, link.ready))
+                Check::passed(
+                    "failover",
+                    format!("ready instances of {}: {}", link.name, link.ready),
+                )
             }
         })
         .collect()

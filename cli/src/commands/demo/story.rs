@@ -135,13 +135,19 @@ impl Story<'_> {
         .await?;
         self.screen.say(&format!("The alarm: {alarm}"));
         sleep(self.pause).await;
-        let Some(action) = alarm.action.filter(|action| action.kind() == ActionKind::Rollback) else {
+        let Some(action) = alarm
+            .action
+            .filter(|action| action.kind() == ActionKind::Rollback)
+        else {
             return Ok(false);
         };
         self.screen.say("The person runs that command.");
         admin
             .rollback(
-                &[RollbackTarget::new(&action.service, Undo::Group(action.target))],
+                &[RollbackTarget::new(
+                    &action.service,
+                    Undo::Group(action.target),
+                )],
                 &options(),
             )
             .await?;

@@ -159,7 +159,9 @@ fn is_same(one: &Instance, other: &Instance) -> bool {
 
 /// The ready instances of the release that the link imports, as instances of its own group.
 fn importable(link: &str, view: &View) -> Set {
-    let ready = release::to_import(view).into_iter().flat_map(|group| release::ready(view, group));
+    let ready = release::to_import(view)
+        .into_iter()
+        .flat_map(|group| release::ready(view, group));
     let imported = ready.map(|instance| {
         // Both regions can have an instance with one id. An id can also be an address.
         let id = instance.id.replace([':', '[', ']'], "-");

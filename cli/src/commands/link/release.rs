@@ -23,10 +23,19 @@ pub(super) fn destination(view: &View) -> Destination<(&str, u64)> {
             v1::GroupState::RolledBack => GroupState::RolledBack,
             v1::GroupState::Remote => GroupState::Remote,
         };
-        let weight = route.weights.iter().find(|weight| weight.group == group.name);
-        let level = Level::new(state, weight.map_or(0, |weight| weight.basis_points), policy);
+        let weight = route
+            .weights
+            .iter()
+            .find(|weight| weight.group == group.name);
+        let level = Level::new(
+            state,
+            weight.map_or(0, |weight| weight.basis_points),
+            policy,
+        );
 
-        let capacity: u64 = ready(view, &group.name).map(|instance| u64::from(instance.capacity)).sum();
+        let capacity: u64 = ready(view, &group.name)
+            .map(|instance| u64::from(instance.capacity))
+            .sum();
         (capacity > 0).then_some(((group.name.as_str(), capacity), level))
     }))
 }
@@ -54,9 +63,9 @@ pub(super) fn to_import(view: &View) -> Option<&str> {
 }
 
 pub(super) fn ready<'a>(view: &'a View, group: &'a str) -> impl Iterator<Item = &'a Instance> {
-    view.instances
-        .iter()
-        .filter(move |instance| instance.group == group && instance.status() == InstanceStatus::Ready)
+    view.instances.iter().filter(move |instance| {
+        instance.group == group && instance.status() == InstanceStatus::Ready
+    })
 }
 
 #[cfg(test)]
@@ -97,19 +106,34 @@ mod tests {
 
     #[test]
     fn control_is_imported_unless_it_has_shrunk() {
-        assert_eq!(imported(&[("v1", Active, 3), ("v2", Active, 6)]).unwrap(), "v1");
-        assert_eq!(imported(&[("v1", Active, 2), ("v2", Active, 6)]).unwrap(), "v2");
+        assert_eq!(
+            imported(&[("v1", Active, 3), ("v2", Active, 6)]).unwrap(),
+            "v1"
+        );
+        assert_eq!(
+            imported(&[("v1", Active, 2), ("v2", Active, 6)]).unwrap(),
+            "v2"
+        );
     }
 
     #[test]
     fn standby_group_is_imported_when_it_gets_the_calls() {
-        assert_eq!(imported(&[("v1", Standby, 6), ("v2", Active, 1)]).unwrap(), "v2");
-        assert_eq!(imported(&[("v1", Standby, 6), ("v2", Active, 0)]).unwrap(), "v1");
+        assert_eq!(
+            imported(&[("v1", Standby, 6), ("v2", Active, 1)]).unwrap(),
+            "v2"
+        );
+        assert_eq!(
+            imported(&[("v1", Standby, 6), ("v2", Active, 0)]).unwrap(),
+            "v1"
+        );
     }
 
     #[test]
     fn dark_and_remote_groups_are_never_imported() {
         assert_eq!(imported(&[("v1", Active, 0), ("v2", Dark, 6)]), None);
-        assert_eq!(imported(&[("v1", Active, 0), ("link.east", Remote, 6)]), None);
+        assert_eq!(
+            imported(&[("v1", Active, 0), ("link.east", Remote, 6)]),
+            None
+        );
     }
 }

@@ -274,7 +274,10 @@ service: there is no baseline
         let mut waiting = rollout();
         waiting.message = "v42 is slow".into();
         let shown = plain(&waiting);
-        assert!(shown.starts_with("catalog: v42 waits at 25%: v42 is slow\n"), "{shown}");
+        assert!(
+            shown.starts_with("catalog: v42 waits at 25%: v42 is slow\n"),
+            "{shown}"
+        );
     }
 
     #[test]

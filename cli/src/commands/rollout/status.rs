@@ -47,7 +47,11 @@ enum Shown {
 
 pub(super) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
     let look = async |admin: &AdminClient| look(args, admin).await;
-    let detail = if args.all_signals { Detail::All } else { Detail::Deciding };
+    let detail = if args.all_signals {
+        Detail::All
+    } else {
+        Detail::Deciding
+    };
     let text = |shown: &Shown| shown.text(context.uses_tls, detail);
     if args.watch {
         return repeat::every_second(context, look, text).await;
@@ -68,7 +72,10 @@ async fn look(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
 impl Shown {
     fn text(&self, uses_tls: bool, detail: Detail) -> String {
         let (possibly_stale, text) = match self {
-            Self::One(one) => (one.possibly_stale, screen::with_detail(one.rollout(), uses_tls, detail)),
+            Self::One(one) => (
+                one.possibly_stale,
+                screen::with_detail(one.rollout(), uses_tls, detail),
+            ),
             Self::List(list) => (list.possibly_stale, list_text(&list.rollouts)),
         };
         if possibly_stale {

@@ -57,8 +57,17 @@ impl Listing {
             text.extend(rollout.map(|rollout| rollout_line("  ", rollout)));
 
             // The row of a symptom has its failures, and is below the alarm of its cause.
-            let alarms: Vec<_> = status.alarms.iter().filter(|alarm| alarm.likely_cause.is_empty()).collect();
-            text.extend(alarms.iter().take(ALARMS_SHOWN).map(|alarm| alarm::text("  ", alarm)));
+            let alarms: Vec<_> = status
+                .alarms
+                .iter()
+                .filter(|alarm| alarm.likely_cause.is_empty())
+                .collect();
+            text.extend(
+                alarms
+                    .iter()
+                    .take(ALARMS_SHOWN)
+                    .map(|alarm| alarm::text("  ", alarm)),
+            );
             if alarms.len() > ALARMS_SHOWN {
                 let more = format!("{} more:", alarms.len() - ALARMS_SHOWN);
                 let command = format!("trimtab status {}", status.service);

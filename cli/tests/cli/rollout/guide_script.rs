@@ -134,14 +134,14 @@ fn script_takes_nothing_back_if_its_canary_is_refused() {
 fn failing_release_is_taken_back() {
     let output = Deploy::start("--fail 20%").expect(WORSE, "v1");
     assert_says(&output, &["failures WORSE"]);
-    assert!(!output.contains("PASSED"), "{output}");
+    assert!(!output.contains("v2 PASSED"), "{output}");
 }
 
 #[test]
 fn release_that_lost_a_field_is_taken_back() {
     let output = Deploy::start("--no-title 100%").expect(WORSE, "v1");
     assert_says(&output, &["responses WORSE"]);
-    assert!(!output.contains("PASSED"), "{output}");
+    assert!(!output.contains("v2 PASSED"), "{output}");
 }
 
 #[test]

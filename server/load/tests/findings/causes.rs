@@ -45,7 +45,10 @@ fn worse_release_that_overloads_its_dependency_is_the_cause() {
 #[test]
 fn dependency_needs_an_alarm_and_enough_failed_calls() {
     assert_eq!(cause_of("web", &[], &CHAIN), None);
-    assert_eq!(cause_of("web", &[("db", false)], &[("web", "db", 29)]), None);
+    assert_eq!(
+        cause_of("web", &[("db", false)], &[("web", "db", 29)]),
+        None
+    );
 }
 
 #[test]
@@ -58,7 +61,11 @@ fn search_ends_where_it_enters_a_cycle() {
 
 #[test]
 fn two_faults_at_once_each_have_their_own_symptoms() {
-    let edges = [("web", "cart", 70), ("web", "mail", 10), ("jobs", "mail", 90)];
+    let edges = [
+        ("web", "cart", 70),
+        ("web", "mail", 10),
+        ("jobs", "mail", 90),
+    ];
     let alarmed = [("cart", false), ("mail", false)];
     assert_eq!(cause_of("web", &alarmed, &edges).unwrap(), "cart");
     assert_eq!(cause_of("jobs", &alarmed, &edges).unwrap(), "mail");

@@ -1,13 +1,13 @@
 //! Drains of instances by operators. A drain belongs to an instance id, and stays when that id
 //! registers again in the same group.
 
-use crate::model::notice::Verb;
 use crate::model::command::{AdjustInstance, Adjustment, Change};
 use crate::model::drain::Drain;
 use crate::model::history::ChangeKind;
 use crate::model::instance::Instance;
 use crate::model::limits::DRAINS_MAX;
 use crate::model::name::{InstanceId, ServiceName};
+use crate::model::notice::Verb;
 use crate::model::rejection::Rejection;
 use crate::model::service::Service;
 use crate::model::state::Registry;
@@ -44,9 +44,8 @@ impl Service {
             self.drains.remove(&oldest.ok_or_else(|| Rejection::Full {
                 what: format!("the number of drained instances of service {}", self.name),
                 bound: DRAINS_MAX as u64,
-                remedy:
-                    "end drains, or tear the group down".to_owned(),
-verb: Some(Verb::Undrain),
+                remedy: "end drains, or tear the group down".to_owned(),
+                verb: Some(Verb::Undrain),
             })?);
         }
         let drain = Drain {

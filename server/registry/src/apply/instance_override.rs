@@ -1,6 +1,5 @@
 //! Drains and capacities that operators set on instances.
 
-use crate::model::notice::{NextStep, Notice, Verb};
 use crate::apply::routing::expect;
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{AdjustInstance, Adjustment};
@@ -8,6 +7,7 @@ use crate::model::event::Event;
 use crate::model::history::ChangeKind;
 use crate::model::instance::Instance;
 use crate::model::name::GroupName;
+use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
 use crate::model::rejection::{Missing, Rejection, percent};
@@ -131,9 +131,12 @@ fn warn(service: &Service, instance: &Instance) -> Vec<Notice> {
         return Vec::new();
     }
     let carrying: Vec<&str> = carrying.into_iter().map(GroupName::as_str).collect();
-    vec![format!(
-        "group {group} has weight {}% and no ready instance: its calls go to {}",
-        percent(weight),
-        carrying.join(", ")
-    ).into()]
+    vec![
+        format!(
+            "group {group} has weight {}% and no ready instance: its calls go to {}",
+            percent(weight),
+            carrying.join(", ")
+        )
+        .into(),
+    ]
 }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
 
-use crate::model::notice::Verb;
 use crate::apply::expire_leases::announce_once;
 use crate::apply::reported_routes::{recover, takes_effect};
 use crate::guards::room::{check_room, room_for_group};
@@ -15,6 +14,7 @@ use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
 use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, LeaseKey, NotReady};
 use crate::model::limits::{INSTANCES_PER_ADDRESS_MAX, SERVICES_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
+use crate::model::notice::Verb;
 use crate::model::outcome::{Done, Outcome};
 use crate::model::policy::RoutePolicy;
 use crate::model::rejection::{Missing, Rejection};
@@ -292,7 +292,7 @@ impl Registry {
                     ),
                     bound: INSTANCES_PER_ADDRESS_MAX as u64,
                     remedy: "register each process once, with its own address".to_owned(),
-verb: None,
+                    verb: None,
                 });
             }
         }
@@ -307,7 +307,7 @@ verb: None,
             what: "the number of services".to_owned(),
             bound: SERVICES_MAX as u64,
             remedy: "forget services that are not used any more".to_owned(),
-verb: Some(Verb::ForgetUnused),
+            verb: Some(Verb::ForgetUnused),
         })
     }
 }

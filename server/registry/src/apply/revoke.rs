@@ -1,12 +1,12 @@
 //! Revokes identities and removes their instances, or restores the identities.
 
-use crate::model::notice::Verb;
 use crate::model::cluster_changes::ClusterChange;
 use crate::model::command::{Change, Revoke};
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::{Instance, LeaseKey};
 use crate::model::limits::REVOKED_MAX;
 use crate::model::name::InstanceId;
+use crate::model::notice::Verb;
 use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
 use crate::model::rejection::Rejection;
@@ -115,9 +115,8 @@ impl Registry {
             return Err(Rejection::Full {
                 what: "the number of revoked identities".to_owned(),
                 bound: REVOKED_MAX as u64,
-                remedy:
-                    "restore those whose certificates have expired".to_owned(),
-verb: Some(Verb::RestoreIdentity),
+                remedy: "restore those whose certificates have expired".to_owned(),
+                verb: Some(Verb::RestoreIdentity),
             });
         }
         Ok(replaced

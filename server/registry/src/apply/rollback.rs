@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use self::weights::without;
 use self::whole_route::{at_revision, before_last_change};
-use crate::model::notice::{NextStep, Notice, Verb};
 use crate::apply::shift::{Planned, unknown_group};
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{RollbackTarget, Undo};
@@ -16,6 +15,7 @@ use crate::model::destination::Level;
 use crate::model::group::{Group, GroupState, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::name::{GroupName, ServiceName};
+use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::rejection::{NoWayBack, Rejection, TooFewReady};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, shares};
@@ -116,13 +116,15 @@ pub(crate) fn plan(
         Undo::Since(revision) => at_revision(service, *revision)?,
     };
     let route = earlier.route;
-    let has_destination = takes_calls(&route, &tallies) || fails_over(service, &route, &rolled_back);
+    let has_destination =
+        takes_calls(&route, &tallies) || fails_over(service, &route, &rolled_back);
     if !force && route.weights != current.weights && !has_destination {
         return Err(none_ready(service, current, &route));
     }
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
-    if takes_calls(&route, &tallies) && check_ready(service, current, &route, &rolled_back).is_err() {
+    if takes_calls(&route, &tallies) && check_ready(service, current, &route, &rolled_back).is_err()
+    {
         let text = format!(
             "the instances of {} are suspect. If they are down, calls fail or go to other groups, also \
              dark ones",
@@ -195,7 +197,11 @@ fn check_no_newer_rule(
     };
     let name = service.name();
     let purpose = format!("To remove the rules of {group}");
-    let mut choices = vec![NextStep::new(purpose, Verb::Rollback).service(name).target(group)];
+    let mut choices = vec![
+        NextStep::new(purpose, Verb::Rollback)
+            .service(name)
+            .target(group),
+    ];
     choices.extend(rollbacks(service, current, false));
     let why = NoWayBack::NewerRule {
         service: name.clone(),
@@ -338,7 +344,9 @@ fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextSte
             ""
         };
         let purpose = format!("To take {name} back ({weights}{note})");
-        let step = NextStep::new(purpose, verb).service(service.name()).target(name);
+        let step = NextStep::new(purpose, verb)
+            .service(service.name())
+            .target(name);
         takes_calls(&route, &tallies).then_some(step)
     };
     let weighted = current.weights.iter().map(|(name, _)| name);
@@ -372,7 +380,10 @@ pub(crate) fn check_ready(
 ) -> Result<(), Rejection> {
     let tallies = service.tally();
     let mut weighted = new.weights.iter().filter_map(|(name, _)| tallies.get(name));
-    if new.weights == current.weights || weighted.any(|tally| tally.ready > 0) || fails_over(service, new, rolled_back) {
+    if new.weights == current.weights
+        || weighted.any(|tally| tally.ready > 0)
+        || fails_over(service, new, rolled_back)
+    {
         return Ok(());
     }
     Err(none_ready(service, current, new))

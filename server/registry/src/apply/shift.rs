@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::model::notice::Notice;
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{Change, ServiceShift, Share, Target};
 use crate::model::group::Tally;
 use crate::model::history::ChangeKind;
 use crate::model::name::GroupName;
+use crate::model::notice::Notice;
 use crate::model::rejection::{Missing, Rejection, percent};
 use crate::model::route::{BasisPoints, Route, Weights, even_share};
 use crate::model::rule::Rule;

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::model::notice::Notice;
 use crate::apply::routing::expect;
 use crate::apply::shift::unknown_group;
 use crate::model::answered_request::{AnsweredRequest, Asked};
@@ -13,6 +12,7 @@ use crate::model::event::Event;
 use crate::model::history::ChangeKind;
 use crate::model::instance::LeaseKey;
 use crate::model::name::{GroupName, InstanceId};
+use crate::model::notice::Notice;
 use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
 use crate::model::rejection::{Missing, Rejection};
@@ -34,7 +34,11 @@ impl Registry {
                 revision: earlier.revision,
                 instances: group.map_or(0, |_| told_to_stop(service, &asked.group)),
                 warnings: (service.replaced_since(earlier).into_iter())
-                    .chain(group.and_then(|_| left_to_sources(service, &asked.group)).map(Notice::from))
+                    .chain(
+                        group
+                            .and_then(|_| left_to_sources(service, &asked.group))
+                            .map(Notice::from),
+                    )
                     .collect(),
             })
         };

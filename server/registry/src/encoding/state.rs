@@ -9,7 +9,6 @@ use super::{
     DecodeError, Field, Message, Wire, decode, encode, enumeration, message, required_message,
     scalar, unknown,
 };
-use crate::model::notice::{NextStep, Notice, Verb};
 use crate::encoding::snapshot::Snapshot;
 use crate::encoding::stored_service::{StoredInstance, StoredService};
 use crate::model::answered_request::{AnsweredRequest, Asked};
@@ -21,6 +20,7 @@ use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::instance::shared_attributes::SharedAttributes;
 use crate::model::instance::{Capacity, Metadata, NotReady, Ttl};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
+use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::policy::{Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span};
 use crate::model::rejection::{Refusal, RefusalKind};
 use crate::model::revision::{Position, Revision};

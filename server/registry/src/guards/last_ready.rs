@@ -20,7 +20,10 @@ impl Service {
         let ready = tallies.iter().filter(|(_, tally)| tally.ready > 0);
         Destination::among(ready.filter_map(|(name, _)| {
             let state = self.state_for_callers(self.group(name)?);
-            Some((name, Level::new(state, route.weights.get(name), route.policy.fallback)))
+            Some((
+                name,
+                Level::new(state, route.weights.get(name), route.policy.fallback),
+            ))
         }))
     }
 

@@ -8,12 +8,12 @@
 
 use std::sync::Arc;
 
-use crate::model::notice::Notice;
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::cluster_changes::ClusterRequest;
 use crate::model::command::Change;
 use crate::model::limits::REQUESTS_MAX;
 use crate::model::name::ServiceName;
+use crate::model::notice::Notice;
 use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
 use crate::model::rejection::{Refusal, Rejection};

@@ -21,7 +21,7 @@ pub(crate) fn check_room(
             what: format!("the number of instances of service {}", service.name),
             bound: INSTANCES_MAX as u64,
             remedy: "split the service, or use fewer and larger instances".to_owned(),
-verb: None,
+            verb: None,
         });
     }
     let room = SERVICE_METADATA_BYTES_MAX.saturating_sub(service.instances.metadata_bytes());
@@ -35,7 +35,7 @@ verb: None,
             ),
             bound: SERVICE_METADATA_BYTES_MAX as u64,
             remedy: "register less metadata with each instance".to_owned(),
-verb: None,
+            verb: None,
         });
     }
     Ok(())
@@ -59,7 +59,7 @@ pub(crate) fn room_for_group(
         what: format!("the number of groups of service {}", service.name()),
         bound: GROUPS_MAX as u64,
         remedy: "tear down groups that are not used any more".to_owned(),
-verb: None,
+        verb: None,
     })
 }
 

@@ -1,9 +1,9 @@
 //! An operator's request that a service remembers, with its answer.
 
-use crate::model::notice::Notice;
 use crate::model::command::{Adjustment, Share, Target, Undo};
 use crate::model::instance::Capacity;
 use crate::model::name::{GroupName, InstanceId};
+use crate::model::notice::Notice;
 use crate::model::policy::RoutePolicy;
 use crate::model::rejection::{Refusal, percent};
 use crate::model::revision::Revision;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::model::notice::Notice;
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
 use crate::model::instance::{Instance, LeaseKey};
 use crate::model::name::{InstanceId, ServiceName};
+use crate::model::notice::Notice;
 use crate::model::rejection::Rejection;
 use crate::model::revision::Revision;
 use crate::model::rollout::Rollout;

@@ -9,8 +9,8 @@ use std::fmt;
 
 use thiserror::Error;
 
-use crate::model::notice::{NextStep, Verb};
 use crate::model::name::{GroupName, InstanceId, ServiceName};
+use crate::model::notice::{NextStep, Verb};
 use crate::model::revision::Revision;
 use crate::model::source::{SourceName, SourceNamespace};
 use crate::model::text::Identity;

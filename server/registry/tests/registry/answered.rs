@@ -215,7 +215,11 @@ fn two_rollbacks_at_the_same_time_go_back_once() {
     let twin = world.routed(&second).unwrap();
     assert_eq!(twin.effect, Effect::Unchanged);
     let said = "nothing to change: no calls of s go to v3 since a rollback by ops at revision 6";
-    assert!(twin.warnings[0].text.starts_with(said), "{:?}", twin.warnings);
+    assert!(
+        twin.warnings[0].text.starts_with(said),
+        "{:?}",
+        twin.warnings
+    );
     assert_eq!(world.weights("s"), "v2=10000");
     // Every attempt of a request gets the same answer.
     assert_eq!(world.routed(&second).unwrap(), twin);

@@ -10,7 +10,9 @@ use crate::world::*;
 
 fn warnings(outcome: Result<Outcome, Rejection>) -> Vec<String> {
     match outcome {
-        Ok(Outcome::Adjusted { warnings, .. }) => warnings.chunks(1).map(describe_notices).collect(),
+        Ok(Outcome::Adjusted { warnings, .. }) => {
+            warnings.chunks(1).map(describe_notices).collect()
+        }
         other => panic!("{other:?}"),
     }
 }

@@ -214,7 +214,10 @@ fn route_without_a_ready_instance_is_restored_by_force_alone() {
     }
     let routed = world.routed(&rollback_all(&["s"], Undo::Group(None), forced()));
     let warnings = routed.unwrap().warnings;
-    assert!(warnings[0].text.contains("0 of its 0 instances"), "{warnings:?}");
+    assert!(
+        warnings[0].text.contains("0 of its 0 instances"),
+        "{warnings:?}"
+    );
     assert_eq!(world.weights("s"), "v1=10000");
     // The route is already restored. The warning remains, because no instance is ready.
     let said = unchanged(&mut world, Undo::Group(None));

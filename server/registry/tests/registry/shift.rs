@@ -254,17 +254,18 @@ fn a_share_that_stays_on_nothing_ready_is_a_warning() {
         .shift(weights(&[("v1", 5_000), ("v2", 4_000), ("v3", 1_000)]))
         .unwrap();
     assert_eq!(routed.warnings.len(), 1);
-    assert!(routed.warnings[0].text.starts_with("group v1 of service s is not ready for 50%"));
+    assert!(
+        routed.warnings[0]
+            .text
+            .starts_with("group v1 of service s is not ready for 50%")
+    );
 }
 
 #[test]
 fn unknown_services_and_groups_are_named() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let rejection = world.refused(&shift(vec![to("other", switch("v1"))], change()));
-    assert_eq!(
-        rejection.to_string(),
-        "service other is not registered"
-    );
+    assert_eq!(rejection.to_string(), "service other is not registered");
     for target in [
         switch("v9"),
         canary("v9", 1),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use trimtab_registry::notice::{NextStep, Notice};
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Forget, Register,
     RegisterBatch, Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, Target,
@@ -13,6 +12,7 @@ use trimtab_registry::instance::{
     Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Metadata, Status, Ttl,
 };
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
+use trimtab_registry::notice::{NextStep, Notice};
 use trimtab_registry::outcome::{Applied, Outcome, Routed};
 use trimtab_registry::policy::{
     Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span,
@@ -441,7 +441,10 @@ pub(crate) fn show(weights: &Weights) -> String {
 
 /// Such as "To go back: Abort s v2".
 pub(crate) fn describe_step(step: &NextStep) -> String {
-    format!("{}: {:?} {} {}", step.purpose, step.verb, step.service, step.target)
+    format!(
+        "{}: {:?} {} {}",
+        step.purpose, step.verb, step.service, step.target
+    )
 }
 
 /// The texts and the next steps of some notices, one in each line.

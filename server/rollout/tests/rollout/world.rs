@@ -239,7 +239,10 @@ impl World {
         let is_due = !self.controller.tick(&registry, &self.history).is_empty();
         let poll = if is_due { self.poll() } else { Poll::default() };
         self.teardowns.clear();
-        for decision in self.controller.judge(&registry, &poll, &self.troubled, self.log.now_ms) {
+        for decision in self
+            .controller
+            .judge(&registry, &poll, &self.troubled, self.log.now_ms)
+        {
             match decision {
                 Decision::Move(command) => self.log.apply(&Command::MoveRollout(command)),
                 Decision::TearDown { group, .. } => self.teardowns.push(group.to_string()),

@@ -10,7 +10,7 @@ use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
 use super::names::{self, Chosen, Transport};
-use crate::callers::views::fallback::{Coverage};
+use crate::callers::views::fallback::Coverage;
 
 /// Clusters and their weights, sorted by name. The weights are above 0 and their sum is a `u32`,
 /// because clients reject others.

@@ -14,7 +14,9 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::screens::v1alpha1::{CallerList, InstanceList, LoadHistory, Session, Timeline};
-use trimtab_proto::v1::{AcksRequest, AcksResponse, DescribeRequest, HistoryRequest, HistoryResponse, StatusResponse};
+use trimtab_proto::v1::{
+    AcksRequest, AcksResponse, DescribeRequest, HistoryRequest, HistoryResponse, StatusResponse,
+};
 use trimtab_registry::name::ServiceName;
 
 use crate::api::Parts;

@@ -99,7 +99,10 @@ impl SourceWriter {
         let mut put = self.valid(&service, set.instances, &mut result.refused);
         if self.key.source.is_link() {
             for local in handle.registry().take_local_addresses(&service, &mut put) {
-                let reason = format!("an instance in this region has the address {}", local.address);
+                let reason = format!(
+                    "an instance in this region has the address {}",
+                    local.address
+                );
                 result.refused.push(refused(local.id.as_str(), &reason));
             }
         }
@@ -144,7 +147,9 @@ impl SourceWriter {
             };
             result.revision = revision.0;
             let rejections = rejections.iter();
-            (result.refused).extend(rejections.map(|(id, reason)| refused(id.as_str(), &advice::text(&reason.into()))));
+            (result.refused).extend(
+                rejections.map(|(id, reason)| refused(id.as_str(), &advice::text(&reason.into()))),
+            );
         }
         Ok(result)
     }

@@ -1,8 +1,8 @@
 //! Alarms for addresses that several processes have registered (pure).
 
-use trimtab_registry::notice::Verb;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
+use trimtab_registry::notice::Verb;
 
 use super::{action, alarm, command};
 
@@ -80,7 +80,9 @@ fn of_claim(claim: &UnprovenClaim) -> Alarm {
     };
     Alarm {
         details: vec![
-"Nothing proves that it has this address now, for example because of NAT".to_owned(), "Calls to one may reach the other".to_owned()],
+            "Nothing proves that it has this address now, for example because of NAT".to_owned(),
+            "Calls to one may reach the other".to_owned(),
+        ],
         advice,
         action: drain,
         ..alarm(AlarmKind::InstanceConflict, message)

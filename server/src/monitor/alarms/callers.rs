@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use trimtab_registry::notice::Verb;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::notice::Verb;
 use trimtab_registry::printable::quoted;
 
 use super::{action, alarm, since};

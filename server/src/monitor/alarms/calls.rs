@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use trimtab_registry::notice::Verb;
 use trimtab_load::findings::{Finding, Kind, Raised, Subject};
 use trimtab_load::load::Load;
 use trimtab_load::rate::{may_be_chance, misses_share};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::notice::Verb;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::view::ServiceView;
 

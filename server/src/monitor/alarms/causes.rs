@@ -43,16 +43,25 @@ pub(in crate::monitor) fn troubled<'a>(
 
 fn trouble(service: &DescribeResponse, now_ms: u64) -> Option<Trouble> {
     let start_ms = |alarm: &Alarm| {
-        let seconds = alarm.since.and_then(|since| u64::try_from(since.seconds).ok());
+        let seconds = alarm
+            .since
+            .and_then(|since| u64::try_from(since.seconds).ok());
         seconds.map_or(now_ms, |seconds| seconds.saturating_mul(1_000))
     };
-    let since_ms = service.alarms.iter().filter(|alarm| is_trouble(alarm)).map(start_ms).min()?;
-
-    // Releases share their dependencies. So if only one release fails, it is the better suspect.
-    let has_own_cause = service
+    let since_ms = service
         .alarms
         .iter()
-        .any(|alarm| matches!(alarm.kind(), AlarmKind::ReleaseFails | AlarmKind::ServiceDown));
+        .filter(|alarm| is_trouble(alarm))
+        .map(start_ms)
+        .min()?;
+
+    // Releases share their dependencies. So if only one release fails, it is the better suspect.
+    let has_own_cause = service.alarms.iter().any(|alarm| {
+        matches!(
+            alarm.kind(),
+            AlarmKind::ReleaseFails | AlarmKind::ServiceDown
+        )
+    });
     Some(Trouble {
         since_ms,
         errors: service.totals.unwrap_or_default().errors,
@@ -83,7 +92,12 @@ impl Incidents {
     ) -> Self {
         let troubled = troubled(services.clone(), now_ms);
         let failing: BTreeSet<&str> = services
-            .filter(|service| service.alarms.iter().any(|alarm| alarm.kind() == AlarmKind::CallsFail))
+            .filter(|service| {
+                service
+                    .alarms
+                    .iter()
+                    .any(|alarm| alarm.kind() == AlarmKind::CallsFail)
+            })
             .map(|service| service.service.as_str())
             .collect();
 
@@ -134,7 +148,9 @@ impl Incidents {
 
         if let Some(first) = service.alarms.iter_mut().find(|alarm| is_trouble(alarm)) {
             add_affected(&affected, first);
-            first.details.extend(changes.map(|change| change.to_string()));
+            first
+                .details
+                .extend(changes.map(|change| change.to_string()));
         }
     }
 }
@@ -150,7 +166,11 @@ fn add_affected(affected: &[&ServiceName], alarm: &mut Alarm) {
     if affected.is_empty() {
         return;
     }
-    alarm.affected = affected.iter().take(AFFECTED_MAX).map(ToString::to_string).collect();
+    alarm.affected = affected
+        .iter()
+        .take(AFFECTED_MAX)
+        .map(ToString::to_string)
+        .collect();
 
     let mut sentence = format!("This affects {}", alarm.affected.join(", "));
     if affected.len() > AFFECTED_MAX {

@@ -20,13 +20,14 @@ pub(in crate::monitor) fn broken(
 ) -> Option<Alarm> {
     let service = &view.service;
     let status = silent.iter().find(|source| source.name == link.as_str());
-    let has_ready_instance = view
-        .instances
-        .iter()
-        .any(|instance| instance.group().as_str() == link.as_str() && instance.status() == Status::Ready);
+    let has_ready_instance = view.instances.iter().any(|instance| {
+        instance.group().as_str() == link.as_str() && instance.status() == Status::Ready
+    });
 
     let message = match status {
-        _ if !has_ready_instance => format!("{service} cannot fail over, because {link} has no ready instance"),
+        _ if !has_ready_instance => {
+            format!("{service} cannot fail over, because {link} has no ready instance")
+        }
         Some(_) => format!("a failover of {service} may not work, because {link} is silent"),
         None => return None,
     };
@@ -38,7 +39,9 @@ pub(in crate::monitor) fn broken(
     Some(Alarm {
         group: link.to_string(),
         details: details.into_iter().collect(),
-        advice: "See that `trimtab link` runs, and read its log. If the link is not needed any more".to_owned(),
+        advice:
+            "See that `trimtab link` runs, and read its log. If the link is not needed any more"
+                .to_owned(),
         action: action(Verb::DenySource, service, link.as_str()),
         ..alarm(AlarmKind::FailoverBroken, message)
     })

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trimtab_registry::destination::Level;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::pod_metadata::{BYPASS_KEY, TEMPLATE_KEY};
 use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::destination::Level;
 use trimtab_registry::printable::quoted;
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, command};
-use crate::callers::views::fallback::{Coverage};
+use crate::callers::views::fallback::Coverage;
 use crate::monitor::stored_state::StoredState;
 
 /// Adds the alarms of a service of a source, and corrects the others.
@@ -60,7 +60,9 @@ fn advise_revert(raised: &mut Alarm, view: &ServiceView) {
         (origin.workload.as_str().starts_with("rollout/")).then_some((pod.group(), origin))
     });
     if let Some((group, origin)) = of_argo {
-        raised.details.push(format!("No rollout has judged {group}"));
+        raised
+            .details
+            .push(format!("No rollout has judged {group}"));
         raised.advice = format!("Revert the last commit of {origin}");
         raised.action = None;
     }
@@ -89,8 +91,13 @@ fn advise_undo(raised: &mut Alarm, view: &ServiceView) {
 
 fn bypass(view: &ServiceView) -> Option<Alarm> {
     let message = view.instances.iter().find_map(|instance| {
-        let (from, name) = (&instance.origin()?.from, quoted(instance.metadata().get(BYPASS_KEY)?));
-        Some(format!("the Service {name} in {from} selects Pods of several groups"))
+        let (from, name) = (
+            &instance.origin()?.from,
+            quoted(instance.metadata().get(BYPASS_KEY)?),
+        );
+        Some(format!(
+            "the Service {name} in {from} selects Pods of several groups"
+        ))
     })?;
     Some(Alarm {
         details: vec!["Its calls ignore the weights, and also reach a dark or rolled-back release".to_owned()],

@@ -1,7 +1,7 @@
 //! The alarm about a canary whose rollout may have been lost with the data of the registry (pure).
 
-use trimtab_registry::notice::Verb;
 use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::notice::Verb;
 use trimtab_registry::rejection::percent;
 use trimtab_registry::view::ServiceView;
 

@@ -10,7 +10,10 @@ use crate::monitor::stored_state::StoredState;
 /// Corrects the advice to roll back a failing group, if that group is not a new release, if its
 /// rollout was told to accept the change, or if the old release could not carry the calls.
 pub(super) fn correct(alarm: &mut Alarm, service: &ServiceName, stored: &StoredState) {
-    let Some(rollback) = alarm.action.take_if(|action| action.kind() == ActionKind::Rollback) else {
+    let Some(rollback) = alarm
+        .action
+        .take_if(|action| action.kind() == ActionKind::Rollback)
+    else {
         return;
     };
     let group = &rollback.target;
@@ -35,7 +38,11 @@ pub(super) fn correct(alarm: &mut Alarm, service: &ServiceName, stored: &StoredS
             );
             alarm.action = action(Verb::RolloutStatus, service, "");
         }
-        None => match stored.revocable.iter().find(|(name, _)| name.as_str() == group) {
+        None => match stored
+            .revocable
+            .iter()
+            .find(|(name, _)| name.as_str() == group)
+        {
             Some((_, None)) => alarm.action = Some(rollback),
             Some((_, Some(small))) => {
                 alarm.advice = format!(

@@ -1,7 +1,7 @@
 //! Alarms about a live rollout (pure).
 
-use trimtab_registry::notice::Verb;
 use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::notice::Verb;
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Rollout, SAFE_SHARE_MAX, State};
 use trimtab_registry::service::Service;
@@ -50,7 +50,9 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
     }
     if service.check_control_runs(canary).is_err() {
         let control = canary.control_names();
-        let message = format!("the rollout of {group} makes no step, because {control} has no ready instance");
+        let message = format!(
+            "the rollout of {group} makes no step, because {control} has no ready instance"
+        );
         alarms.push(Alarm {
             advice: format!("Start instances of {control}. If {group} is the repair, give it all calls without a verdict"),
             action: action(Verb::PromoteAll, name, group.as_str()),

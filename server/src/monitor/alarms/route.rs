@@ -1,11 +1,11 @@
 //! Alarms about a route: it names a group without a ready instance, or it is outdated (pure).
 
-use trimtab_registry::destination::Level;
-use trimtab_registry::notice::Verb;
 use trimtab_proto::eureka;
 use trimtab_proto::v1::{Action, Alarm, AlarmKind};
+use trimtab_registry::destination::Level;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Instance, Status};
+use trimtab_registry::notice::Verb;
 use trimtab_registry::route::{Route, shares};
 use trimtab_registry::view::ServiceView;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use trimtab_registry::notice::Verb;
 use trimtab_proto::v1::{Alarm, AlarmKind, SilentNamespace, SourceStatus};
+use trimtab_registry::notice::Verb;
 use trimtab_registry::printable::quoted;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::view::ServiceView;
@@ -55,7 +55,9 @@ fn of_namespace(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Optio
     };
     let message = format!("source {source} {cause}");
     Some(Alarm {
-        details: vec![format!("Its {instances} instances stay as they were, and new ones get no calls")],
+        details: vec![format!(
+            "Its {instances} instances stay as they were, and new ones get no calls"
+        )],
         advice: advice.to_owned(),
         action: command(format!("trimtab source remove {source}/{name}")),
         since: time.and_then(|time| since(now_ms, time)),

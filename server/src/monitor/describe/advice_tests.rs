@@ -33,7 +33,10 @@ fn run(seeds: std::ops::Range<u64>) -> Counts {
 
         for _ in 0..PERIODS {
             let alarms = system.next_period();
-            let actions: Vec<_> = alarms.iter().filter_map(|alarm| alarm.action.as_ref()).collect();
+            let actions: Vec<_> = alarms
+                .iter()
+                .filter_map(|alarm| alarm.action.as_ref())
+                .collect();
             for action in &actions {
                 counts.actions += 1;
                 if system.failures_after(action) > system.failures() + 1e-9 {
@@ -41,10 +44,15 @@ fn run(seeds: std::ops::Range<u64>) -> Counts {
                 }
             }
 
-            if !alarms.is_empty() && !had_alarm && let Some((service, fault)) = system.bad_release() {
+            if !alarms.is_empty()
+                && !had_alarm
+                && let Some((service, fault)) = system.bad_release()
+            {
                 counts.bad_releases += 1;
                 let is_advised = actions.iter().any(|action| {
-                    action.kind() == ActionKind::Rollback && action.service == service && action.target == "v2"
+                    action.kind() == ActionKind::Rollback
+                        && action.service == service
+                        && action.target == "v2"
                 });
                 if !is_advised {
                     let kind = match fault {

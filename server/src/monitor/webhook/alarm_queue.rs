@@ -69,7 +69,8 @@ impl AlarmQueue {
 
         let subject = event::subject_of_alarm(&changed.alarm);
         if changed.change == Change::Found {
-            self.inherited.insert(subject.clone(), changed.at_ms + ELECTION_SETTLES_MS);
+            self.inherited
+                .insert(subject.clone(), changed.at_ms + ELECTION_SETTLES_MS);
         }
 
         let queue = self.waiting.entry(subject).or_default();
@@ -129,7 +130,9 @@ impl AlarmQueue {
         // its symptoms. Each caller reports once a second. The wall clock can go back.
         let age_ms = status_ms.abs_diff(changed.at_ms);
         match changed.alarm.kind() {
-            AlarmKind::CallsFail | AlarmKind::ServiceDown if age_ms < CAUSE_KNOWN_MS => Decision::Wait,
+            AlarmKind::CallsFail | AlarmKind::ServiceDown if age_ms < CAUSE_KNOWN_MS => {
+                Decision::Wait
+            }
             AlarmKind::FailoverBroken if age_ms < LINK_STARTS_MS => Decision::Withhold,
             _ => self.decide_symptom(subject, &changed.alarm, status_ms),
         }
@@ -147,17 +150,22 @@ impl AlarmQueue {
 
         if self.sent.values().any(is_of_cause) {
             let covered_ms = status_ms;
-            self.left_out.insert(subject.to_owned(), LeftOut { cause, covered_ms });
+            self.left_out
+                .insert(subject.to_owned(), LeftOut { cause, covered_ms });
             return Decision::Withhold;
         }
 
         let mut oldest = self.waiting.values().filter_map(VecDeque::front);
-        if oldest.any(|other| is_of_cause(&other.alarm) && status_ms.abs_diff(other.at_ms) < SYMPTOM_ENDS_MS) {
+        if oldest.any(|other| {
+            is_of_cause(&other.alarm) && status_ms.abs_diff(other.at_ms) < SYMPTOM_ENDS_MS
+        }) {
             return Decision::Wait;
         }
 
         match self.left_out.get(subject) {
-            Some(left_out) if status_ms.abs_diff(left_out.covered_ms) < SYMPTOM_ENDS_MS => Decision::Withhold,
+            Some(left_out) if status_ms.abs_diff(left_out.covered_ms) < SYMPTOM_ENDS_MS => {
+                Decision::Withhold
+            }
             _ => Decision::Send,
         }
     }
@@ -185,7 +193,10 @@ impl AlarmQueue {
 fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
     let key = AlarmKey::of(&alarm);
     let mut of_service = current.filter(|other| other.service == alarm.service);
-    of_service.find(|other| AlarmKey::of(other) == key).cloned().unwrap_or(alarm)
+    of_service
+        .find(|other| AlarmKey::of(other) == key)
+        .cloned()
+        .unwrap_or(alarm)
 }
 
 /// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send that
@@ -266,12 +277,18 @@ mod tests {
     /// A queue that has sent the cause of an incident, and has left out its symptom.
     fn after_one_page() -> AlarmQueue {
         let mut queue = AlarmQueue::default();
-        queue.push(AlarmChange { alarm: symptom(), ..changed(Change::Began, 0) });
+        queue.push(AlarmChange {
+            alarm: symptom(),
+            ..changed(Change::Began, 0)
+        });
         queue.push(changed(Change::Began, 2_000));
 
         let both = [failing("calls fail"), symptom()];
         assert_eq!(texts(&mut queue, 3_000, &both), [""; 0]);
-        assert_eq!(texts(&mut queue, 5_000, &both), ["Alarm of shop: calls fail"]);
+        assert_eq!(
+            texts(&mut queue, 5_000, &both),
+            ["Alarm of shop: calls fail"]
+        );
         assert_eq!(texts(&mut queue, 90_000, &both), [""; 0]);
 
         queue.push(changed(Change::Ended, 95_000));
@@ -282,7 +299,10 @@ mod tests {
     #[test]
     fn incident_pages_once() {
         let mut queue = after_one_page();
-        queue.push(AlarmChange { alarm: symptom(), ..changed(Change::Ended, 100_000) });
+        queue.push(AlarmChange {
+            alarm: symptom(),
+            ..changed(Change::Ended, 100_000)
+        });
         assert_eq!(texts(&mut queue, 100_000, &[]), [""; 0]);
         assert_eq!(texts(&mut queue, 200_000, &[]), [""; 0]);
     }
@@ -290,14 +310,23 @@ mod tests {
     #[test]
     fn symptom_that_outlasts_its_cause_pages() {
         let mut queue = after_one_page();
-        assert_eq!(texts(&mut queue, 120_000, &[symptom()]), ["Alarm of front: its calls fail"]);
+        assert_eq!(
+            texts(&mut queue, 120_000, &[symptom()]),
+            ["Alarm of front: its calls fail"]
+        );
     }
 
     #[test]
     fn symptom_pages_if_its_cause_does_not() {
         let mut queue = AlarmQueue::default();
-        queue.push(AlarmChange { alarm: symptom(), ..changed(Change::Began, 0) });
-        assert_eq!(texts(&mut queue, 3_000, &[symptom()]), ["Alarm of front: its calls fail"]);
+        queue.push(AlarmChange {
+            alarm: symptom(),
+            ..changed(Change::Began, 0)
+        });
+        assert_eq!(
+            texts(&mut queue, 3_000, &[symptom()]),
+            ["Alarm of front: its calls fail"]
+        );
     }
 
     #[test]

@@ -38,7 +38,12 @@ pub(crate) fn grpcio(ground: &Ground<'_>, calls: &Calls) -> Process {
 /// The same with gRPC's keepalive, which finds an instance that hangs.
 pub(crate) fn grpcio_with_keepalive(ground: &Ground<'_>, calls: &Calls) -> Process {
     let mut python = command(&ground.installs.python);
-    python.args([PYTHON, &format!("xds:///{SERVICE}"), &RATE.to_string(), SERVICE]);
+    python.args([
+        PYTHON,
+        &format!("xds:///{SERVICE}"),
+        &RATE.to_string(),
+        SERVICE,
+    ]);
     python.env("KEEPALIVE", "1");
     start(ground, "grpcio-with-keepalive", python, calls)
 }

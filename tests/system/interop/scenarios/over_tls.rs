@@ -18,7 +18,10 @@ use crate::instances::SERVICE;
 use crate::stage::harness;
 use crate::table::{self, Cell};
 
-const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/interop/server.py");
+const SERVER: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../tests/system/interop/server.py"
+);
 const CALLS: usize = 20;
 const WITH_TLS: &str = "with-tls";
 

@@ -16,7 +16,10 @@ use crate::instances::SERVICE;
 use crate::stage::Stage;
 use crate::table::{self, Cell};
 
-const WEB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/interop/web.js");
+const WEB: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../tests/system/interop/web.js"
+);
 const WEBSOCKET: &str = "connection: upgrade\r\nupgrade: websocket";
 
 /// An instance that speaks only one version of HTTP.

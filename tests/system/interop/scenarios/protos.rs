@@ -11,7 +11,10 @@ use trimtab_tests::process::command;
 use crate::installs::Installs;
 
 const PROTO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto");
-const COMPARE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/interop/protos.py");
+const COMPARE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../tests/system/interop/protos.py"
+);
 const OURS: &[&str] = &[
     "envoy/service/discovery/v3/ads.proto",
     "envoy/service/load_stats/v3/lrs.proto",

@@ -16,7 +16,10 @@ use trimtab_tests::process::{Process, command};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 
-const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/interop/server.py");
+const SERVER: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../tests/system/interop/server.py"
+);
 
 /// The duration of the call. With too many pings, the server closes the connection earlier.
 const QUIET_SECONDS: &str = "25";

@@ -50,15 +50,24 @@ impl Regions {
             east: region("east", "v1"),
             west: region("west", "w1"),
         };
-        regions.east.registry.print(&["source", "allow", SERVICE, "link.west"]);
-        regions.east.registry.print(&["policy", SERVICE, "--fallback", "standby"]);
+        regions
+            .east
+            .registry
+            .print(&["source", "allow", SERVICE, "link.west"]);
+        regions
+            .east
+            .registry
+            .print(&["policy", SERVICE, "--fallback", "standby"]);
         regions
     }
 
     /// Starts the link, and waits until it has imported a whole release.
     fn link(&self) -> Process {
         let from = self.west.registry.endpoints();
-        let link = self.east.registry.start_command(&["link", "west", "--from", &from]);
+        let link = self
+            .east
+            .registry
+            .start_command(&["link", "west", "--from", &from]);
         wait_until("the imported instances", || {
             (self.east.console.status()?.instances.len() == 2 * SIZE).then_some(())
         });
@@ -76,15 +85,25 @@ impl Regions {
         for caller in &self.east.callers {
             let served = wait_at_most(FAILOVER_LIMIT, || {
                 let newest = caller.calls.newest(50, since)?;
-                newest.iter().all(|call| call.is_to(release) && call.error.is_none()).then_some(())
+                newest
+                    .iter()
+                    .all(|call| call.is_to(release) && call.error.is_none())
+                    .then_some(())
             });
             assert!(served.is_some(), "{} does not call {release}", caller.kind);
         }
 
         for caller in &self.east.callers {
             let failed = caller.calls.failures_since(since);
-            let last = failed.iter().map(|call| call.began - since).fold(0.0, f64::max);
-            println!("  {} to {release}: {} calls failed, the last after {last:.1} s", caller.kind, failed.len());
+            let last = failed
+                .iter()
+                .map(|call| call.began - since)
+                .fold(0.0, f64::max);
+            println!(
+                "  {} to {release}: {} calls failed, the last after {last:.1} s",
+                caller.kind,
+                failed.len()
+            );
         }
     }
 
@@ -131,8 +150,10 @@ pub(crate) fn outage(installs: &Installs, directory: &Path) {
     // Repair: a rollout cannot judge a release now, so this bad one gets no call.
     let calm = now();
     let east = &mut regions.east;
-    east.instances.start(&east.console, "v2", "bad", &["--fail", "100%"]);
-    east.registry.print(&["rollout", "start", SERVICE, "v2", "--no-wait"]);
+    east.instances
+        .start(&east.console, "v2", "bad", &["--fail", "100%"]);
+    east.registry
+        .print(&["rollout", "start", SERVICE, "v2", "--no-wait"]);
     let rollout = east.console.status().and_then(|status| status.rollout);
     assert_eq!(rollout.expect("a rollout").state(), RolloutState::Starting);
     east.registry.print(&["rollback", SERVICE, "v2"]);
@@ -172,7 +193,9 @@ pub(crate) fn measure(installs: &Installs, directory: &Path) {
             let mut regions = Regions::start(&directory.join(format!("{settings}-{fault}")), flags);
             let _link = regions.link();
             regions.east.call(&CALLERS, installs);
-            regions.east.call(&[Kind::Grpcio, Kind::GrpcioWithKeepalive], installs);
+            regions
+                .east
+                .call(&[Kind::Grpcio, Kind::GrpcioWithKeepalive], installs);
 
             let began = now();
             for id in ids("v1") {

@@ -23,7 +23,10 @@ use crate::instances::SERVICE;
 use crate::scripted::Caller;
 use crate::stage::Stage;
 
-const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/interop/responses.js");
+const SERVER: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../tests/system/interop/responses.js"
+);
 
 /// One caller. Its paths begin with its name, so its methods differ from those of the others.
 struct Side<'a> {

@@ -50,11 +50,16 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
         return String::new();
     };
     let (shown, folded): (Vec<_>, Vec<_>) = analysis.signals.iter().partition(|signal| {
-        let is_settled = matches!(signal.answer(), SignalAnswer::Passes | SignalAnswer::NotJudged);
+        let is_settled = matches!(
+            signal.answer(),
+            SignalAnswer::Passes | SignalAnswer::NotJudged
+        );
         detail == Detail::All || !is_settled
     });
-    let (of_service, of_releases): (Vec<_>, Vec<_>) =
-        shown.iter().copied().partition(|signal| signal.name == "service");
+    let (of_service, of_releases): (Vec<_>, Vec<_>) = shown
+        .iter()
+        .copied()
+        .partition(|signal| signal.name == "service");
 
     let mut text = String::new();
     let mut headings = [target.canary.clone(), target.controls.join("+")];
@@ -68,7 +73,11 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
     text += &table(&of_releases, &step, &headings);
     // These values belong to no release, so they must not stand in the column of one.
-    text += &table(&of_service, &step, &["ALL CALLS".to_owned(), "BASELINE".to_owned()]);
+    text += &table(
+        &of_service,
+        &step,
+        &["ALL CALLS".to_owned(), "BASELINE".to_owned()],
+    );
 
     // The headline has the reason that decides.
     if !rollout.message.contains(&analysis.control_problem) {
@@ -106,8 +115,14 @@ fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> Strin
 /// The reasons that are not in the `headline`. Signals with the same reason share a paragraph.
 fn reasons(signals: &[&SignalResult], headline: &str) -> String {
     let mut paragraphs: Vec<(String, &SignalResult)> = Vec::new();
-    for signal in signals.iter().filter(|signal| !headline.contains(&signal.message)) {
-        match paragraphs.iter_mut().find(|(_, first)| first.message == signal.message) {
+    for signal in signals
+        .iter()
+        .filter(|signal| !headline.contains(&signal.message))
+    {
+        match paragraphs
+            .iter_mut()
+            .find(|(_, first)| first.message == signal.message)
+        {
             Some((names, _)) => names.extend([", ", &signal.name]),
             None => paragraphs.push((signal.name.clone(), signal)),
         }

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use super::{Earlier, groups};
-use crate::model::notice::Notice;
 use crate::model::group::{Group, GroupState};
 use crate::model::history::RouteChange;
 use crate::model::name::GroupName;
+use crate::model::notice::Notice;
 use crate::model::rejection::{NoWayBack, percent};
 use crate::model::route::{Route, Weights};
 use crate::model::service::Service;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::{Earlier, no_way_back};
-use crate::model::notice::Notice;
 use crate::model::history::RouteChange;
 use crate::model::name::GroupName;
+use crate::model::notice::Notice;
 use crate::model::rejection::{Gone, NoWayBack, Rejection};
 use crate::model::revision::Revision;
 use crate::model::route::Route;

@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::model::notice::{NextStep, Notice, Verb};
 use crate::apply::rollout::by_operator;
 use crate::model::command::{Change, Rollback, RollbackTarget, Shift, Target, Undo};
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
+use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::outcome::{Done, Routed};
 use crate::model::rejection::percent;
 use crate::model::revision::Position;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use prost::bytes::Bytes;
 
-use crate::model::notice::Verb;
 use crate::apply::rollout::by_operator;
 use crate::apply::routing::unique;
 use crate::apply::shift::check_groups;
@@ -12,6 +11,7 @@ use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{NewCanary, StartRollout, Target};
 use crate::model::event::Event;
 use crate::model::limits::OPEN_ROLLOUTS_MAX;
+use crate::model::notice::Verb;
 use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::{Rejection, RolloutRefusal};
 use crate::model::revision::{Position, Revision};
@@ -130,7 +130,7 @@ impl Registry {
             what: "the number of live rollouts".to_owned(),
             bound: OPEN_ROLLOUTS_MAX as u64,
             remedy: "wait until one ends".to_owned(),
-verb: Some(Verb::ListRollouts),
+            verb: Some(Verb::ListRollouts),
         })
     }
 

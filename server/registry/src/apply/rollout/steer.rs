@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::model::notice::{NextStep, Verb};
 use crate::apply::rollout::{by_operator, without_min_ready};
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{Change, SteerRollout};
 use crate::model::name::ServiceName;
+use crate::model::notice::{NextStep, Verb};
 use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::{Rejection, RolloutRefusal, percent};
 use crate::model::revision::{Position, Revision};

@@ -96,8 +96,9 @@ impl NoWayBack {
 
 impl RolloutRefusal {
     fn next_steps(&self) -> Vec<NextStep> {
-        let of_service =
-            |purpose: &str, verb, service: &ServiceName| NextStep::new(purpose, verb).service(service);
+        let of_service = |purpose: &str, verb, service: &ServiceName| {
+            NextStep::new(purpose, verb).service(service)
+        };
         let take_back = |service, group: &GroupName| {
             of_service(&format!("To take {group} back"), Verb::Rollback, service).target(group)
         };
@@ -113,7 +114,11 @@ impl RolloutRefusal {
             Self::RaisesCanary { service, canary } => vec![take_back(service, canary)],
             Self::OtherCanary { service, named, .. } => vec![take_back(service, named)],
             Self::NoneLive { service, .. } => {
-                vec![of_service("To take a release back", Verb::Rollback, service)]
+                vec![of_service(
+                    "To take a release back",
+                    Verb::Rollback,
+                    service,
+                )]
             }
             Self::HasAllCalls { service, .. } => {
                 vec![of_service("To list the groups", Verb::Status, service)]
@@ -122,7 +127,11 @@ impl RolloutRefusal {
                 vec![of_service("To give it calls", Verb::Canary, service).target(group)]
             }
             Self::Judged(service) => {
-                vec![of_service("To see its verdict", Verb::RolloutStatus, service)]
+                vec![of_service(
+                    "To see its verdict",
+                    Verb::RolloutStatus,
+                    service,
+                )]
             }
             Self::NewerControl { service, .. } => {
                 let purpose = "First give all calls to the release that works";

@@ -2,8 +2,8 @@
 
 use thiserror::Error;
 
-use crate::model::notice::NextStep;
 use crate::model::name::{GroupName, ServiceName};
+use crate::model::notice::NextStep;
 use crate::model::rejection::RefusalKind;
 use crate::model::revision::Revision;
 
@@ -11,9 +11,7 @@ use crate::model::revision::Revision;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RolloutRefusal {
     /// A live rollout decides about the weights of the service, and needs its controls.
-    #[error(
-        "service {service} has a live rollout of {canary}. Nothing was changed"
-    )]
+    #[error("service {service} has a live rollout of {canary}. Nothing was changed")]
     Live {
         /// The service.
         service: ServiceName,
@@ -21,9 +19,7 @@ pub enum RolloutRefusal {
         canary: GroupName,
     },
     /// A new rollout names a service that has another live rollout.
-    #[error(
-        "service {service} has another live rollout, of {canary}. Nothing was changed"
-    )]
+    #[error("service {service} has another live rollout, of {canary}. Nothing was changed")]
     Other {
         /// The service.
         service: ServiceName,
@@ -79,9 +75,7 @@ pub enum RolloutRefusal {
         group: GroupName,
     },
     /// The canary of a bake has no weight.
-    #[error(
-        "group {group} of service {service} has no weight, so there is nothing to judge"
-    )]
+    #[error("group {group} of service {service} has no weight, so there is nothing to judge")]
     HasNoCalls {
         /// The service.
         service: ServiceName,
@@ -89,9 +83,7 @@ pub enum RolloutRefusal {
         group: GroupName,
     },
     /// A bake names a service that a rollout judges.
-    #[error(
-        "a rollout judges service {0} now, so it needs no bake"
-    )]
+    #[error("a rollout judges service {0} now, so it needs no bake")]
     Judged(ServiceName),
     /// The canary shares the calls with a newer release.
     #[error(
@@ -107,17 +99,13 @@ pub enum RolloutRefusal {
         newer: GroupName,
     },
     /// The service has no rollout.
-    #[error(
-        "service {0} has no rollout"
-    )]
+    #[error("service {0} has no rollout")]
     NoneOfService(ServiceName),
     /// No rollout has the id.
     #[error("there is no rollout {0}")]
     Unknown(Revision),
     /// The action is not possible in the state of the rollout.
-    #[error(
-        "the rollout of {canary} in service {service} is {state}. Nothing was changed"
-    )]
+    #[error("the rollout of {canary} in service {service} is {state}. Nothing was changed")]
     WrongState {
         /// The service.
         service: ServiceName,
@@ -129,9 +117,7 @@ pub enum RolloutRefusal {
         next_step: Box<NextStep>,
     },
     /// The rollout is not in the state that the command was decided for.
-    #[error(
-        "the rollout has changed since this request was made. Nothing was changed"
-    )]
+    #[error("the rollout has changed since this request was made. Nothing was changed")]
     Changed,
     /// A group has too little ready capacity for the next step.
     #[error("{0}")]

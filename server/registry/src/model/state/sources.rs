@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::model::notice::Verb;
-use crate::model::limits::{NAMESPACES_MAX, SERVICES_MAX};
 use crate::model::command::SyncedInstance;
+use crate::model::limits::{NAMESPACES_MAX, SERVICES_MAX};
 use crate::model::name::{Address, ServiceName};
+use crate::model::notice::Verb;
 use crate::model::rejection::Rejection;
 use crate::model::service::Service;
 use crate::model::source::{SourceName, SourceNamespace};
@@ -82,7 +82,7 @@ impl Registry {
                 what: format!("the number of namespaces of service {service}"),
                 bound: NAMESPACES_MAX as u64,
                 remedy: "deny some".to_owned(),
-verb: Some(Verb::DenySource),
+                verb: Some(Verb::DenySource),
             });
         }
         let all = &self.cluster.allowed;
@@ -91,7 +91,7 @@ verb: Some(Verb::DenySource),
                 what: "the number of services of sources".to_owned(),
                 bound: SERVICES_MAX as u64,
                 remedy: "forget some".to_owned(),
-verb: Some(Verb::ForgetUnused),
+                verb: Some(Verb::ForgetUnused),
             });
         }
         let all = &mut Arc::make_mut(&mut self.cluster).allowed;

@@ -203,7 +203,13 @@ fn change() -> Change {
 }
 
 /// A READY instance without TLS.
-pub(crate) fn spec(group: &str, id: &str, address: &str, zone: &str, capacity: u32) -> InstanceSpec {
+pub(crate) fn spec(
+    group: &str,
+    id: &str,
+    address: &str,
+    zone: &str,
+    capacity: u32,
+) -> InstanceSpec {
     InstanceSpec {
         id: InstanceId::parse(id).expect("an id"),
         group: GroupName::parse(group).expect("a name"),

@@ -5,8 +5,8 @@ use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::view::ServiceView;
 
+use super::Coverage;
 use super::testing::Catalog;
-use super::{Coverage};
 
 /// The level, and the groups that carry calls: `v1=9000:2` has the weight 9000 and 2 instances.
 fn carriers(view: &ServiceView) -> (Level, String) {

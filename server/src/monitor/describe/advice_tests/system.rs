@@ -92,7 +92,9 @@ impl System {
         let services = (0..count)
             .map(|index| Service {
                 name: format!("s{index}").parse().expect("a name"),
-                dependencies: (index + 1..count).filter(|_| random.random_bool(0.5)).collect(),
+                dependencies: (index + 1..count)
+                    .filter(|_| random.random_bool(0.5))
+                    .collect(),
                 busy_instances: SIZE as f64 * random.random_range(0.3..0.7),
                 is_cache: index > 0 && random.random_bool(0.15),
                 fault: None,
@@ -112,7 +114,9 @@ impl System {
         }
 
         // About half of the services get a change.
-        let changes: Vec<u32> = (0..count).map(|_| system.random.random_range(2..2 * HEALTHY_PERIODS)).collect();
+        let changes: Vec<u32> = (0..count)
+            .map(|_| system.random.random_range(2..2 * HEALTHY_PERIODS))
+            .collect();
         for period in 0..HEALTHY_PERIODS {
             for index in (0..count).filter(|index| changes[*index] == period) {
                 system.ship(index);
@@ -166,7 +170,10 @@ impl System {
         }
 
         let service = self.registry.service(&self.services[index].name);
-        let is_unchanged = service.expect("registered").last_change_of_weights().is_none();
+        let is_unchanged = service
+            .expect("registered")
+            .last_change_of_weights()
+            .is_none();
         let part = self.random.random_range(0.2..1.0);
         let fault = match self.random.random_range(0..10) {
             0..=5 if is_unchanged => Fault::BadRelease(part),
@@ -245,7 +252,10 @@ impl System {
 
     /// The sum of the failed parts of all services.
     pub(super) fn failures(&self) -> f64 {
-        self.releases(&self.registry).iter().map(|of_service| failed_part(of_service)).sum()
+        self.releases(&self.registry)
+            .iter()
+            .map(|of_service| failed_part(of_service))
+            .sum()
     }
 
     /// The same after an operator has followed the advice.
@@ -267,7 +277,10 @@ impl System {
 
         let mut registry = self.registry.clone();
         apply(&mut registry, &command);
-        self.releases(&registry).iter().map(|of_service| failed_part(of_service)).sum()
+        self.releases(&registry)
+            .iter()
+            .map(|of_service| failed_part(of_service))
+            .sum()
     }
 
     /// The releases that get calls, for each service.
@@ -316,9 +329,14 @@ impl System {
         let more: f64 = self
             .services
             .iter()
-            .filter(|caller| caller.fault == Some(Fault::OverloadsDependencies) && caller.dependencies.contains(&index))
+            .filter(|caller| {
+                caller.fault == Some(Fault::OverloadsDependencies)
+                    && caller.dependencies.contains(&index)
+            })
             .filter_map(|caller| registry.service(&caller.name))
-            .map(|caller| 4.0 * f64::from(caller.weight(&"v2".parse().expect("a name"))) / f64::from(WHOLE))
+            .map(|caller| {
+                4.0 * f64::from(caller.weight(&"v2".parse().expect("a name"))) / f64::from(WHOLE)
+            })
             .sum();
         1.0 + more
     }
@@ -331,7 +349,11 @@ impl System {
 
         let mut loads = Vec::new();
         for (index, releases) in self.releases(&self.registry).into_iter().enumerate() {
-            let misses = if self.services[index].is_cache { USUAL_MISSES } else { 0.0 };
+            let misses = if self.services[index].is_cache {
+                USUAL_MISSES
+            } else {
+                0.0
+            };
             let mut load = ServiceLoad {
                 earlier: Rate {
                     calls: 10_000,
@@ -352,7 +374,8 @@ impl System {
                 load.groups.insert(release.group, of_release);
             }
 
-            self.history.add(self.services[index].name.as_str(), period_ms.clone(), &load);
+            self.history
+                .add(self.services[index].name.as_str(), period_ms.clone(), &load);
             loads.push(load);
         }
         loads
@@ -373,8 +396,16 @@ impl System {
         let mut failed_calls = FailedCalls::default();
         for caller in &self.services {
             for dependency in &caller.dependencies {
-                let errors = loads[*dependency].groups.values().map(|load| load.errors).sum();
-                failed_calls.add(caller.name.clone(), self.services[*dependency].name.clone(), errors);
+                let errors = loads[*dependency]
+                    .groups
+                    .values()
+                    .map(|load| load.errors)
+                    .sum();
+                failed_calls.add(
+                    caller.name.clone(),
+                    self.services[*dependency].name.clone(),
+                    errors,
+                );
             }
         }
 
@@ -389,7 +420,11 @@ impl System {
             incidents.explain(service, &self.registry, self.now_ms);
         }
 
-        described.into_iter().flat_map(|service| service.alarms).filter(is_trouble).collect()
+        described
+            .into_iter()
+            .flat_map(|service| service.alarms)
+            .filter(is_trouble)
+            .collect()
     }
 
     fn describe(&self, name: &ServiceName, load: &ServiceLoad) -> DescribeResponse {
@@ -412,12 +447,20 @@ impl System {
             behind: &[],
             rejection: None,
         };
-        service_health::sum_up(routed(&service.view().expect("a route"), load, &details, &callers))
+        service_health::sum_up(routed(
+            &service.view().expect("a route"),
+            load,
+            &details,
+            &callers,
+        ))
     }
 }
 
 fn failed_part(releases: &[Release]) -> f64 {
-    releases.iter().map(|release| release.share * release.failed_part).sum()
+    releases
+        .iter()
+        .map(|release| release.share * release.failed_part)
+        .sum()
 }
 
 /// A command that a guard refuses changes nothing, as for an operator.
