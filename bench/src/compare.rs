@@ -47,7 +47,7 @@ pub(crate) struct CompareArgs {
     /// Run only these backends: null, trimtab, trimtab-tls, etcd
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     backends: Vec<String>,
-    /// Runs of each short workload with each backend [default: 3, with --quick 1]
+    /// Runs of each workload with each backend [default: 3, with --quick 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=50))]
     rounds: Option<u8>,
     /// Instances that the workload `memory` registers [default: 100000]
@@ -231,7 +231,7 @@ fn plan<'a>(
         let mut backends: Vec<&dyn Backend> = backends
             .filter(|backend| workload.backends.contains(&backend.name()))
             .collect();
-        for _ in 0..if workload.runs_once { 1 } else { rounds } {
+        for _ in 0..rounds {
             plan.extend(backends.iter().map(|&backend| (workload, backend)));
             let step = backends.len().min(1);
             backends.rotate_left(step);

@@ -35,160 +35,132 @@ pub(crate) struct Workload {
     pub(crate) name: &'static str,
     pub(crate) description: &'static str,
     pub(crate) backends: &'static [&'static str],
-    /// Whether the workload runs only once with each backend. Otherwise it runs in each round.
-    pub(crate) runs_once: bool,
     pub(crate) run: for<'a> fn(Trial<'a>) -> BoxFuture<'a, Result<()>>,
 }
 
-const DEFAULT: Workload = Workload {
-    name: "",
-    description: "",
-    backends: &["null", "trimtab", "etcd"],
-    runs_once: true,
-    run: |_| Box::pin(async { Ok(()) }),
-};
+const ALL_BACKENDS: &[&str] = &["null", "trimtab", "etcd"];
 
 /// All workloads, in the order in which they run.
 pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "register",
         description: "instances register: 1, 64 and 512 calls in flight, and 100 instances in a call",
-        runs_once: false,
+        backends: ALL_BACKENDS,
         run: |trial| Box::pin(register::run(trial, 1)),
-        ..DEFAULT
     },
     Workload {
         name: "register-3",
         description: "the same with 3 replicas",
         backends: &["trimtab", "etcd"],
-        runs_once: false,
         run: |trial| Box::pin(register::run(trial, 3)),
     },
     Workload {
         name: "lookup",
         description: "64 clients look up a service of 100 instances",
         backends: &["null", "trimtab", "trimtab-tls", "etcd"],
-        runs_once: false,
         run: |trial| Box::pin(lookup::run(trial)),
     },
     Workload {
         name: "keepalive",
         description: "leases are extended without pause",
-        runs_once: false,
+        backends: ALL_BACKENDS,
         run: |trial| Box::pin(keepalive::run(trial, 1)),
-        ..DEFAULT
     },
     Workload {
         name: "keepalive-3",
         description: "the same with 3 replicas",
         backends: &["trimtab", "etcd"],
-        runs_once: false,
         run: |trial| Box::pin(keepalive::run(trial, 3)),
     },
     Workload {
         name: "watch",
         description: "weights change: the time until the last of 10,000 watchers has the change",
+        backends: ALL_BACKENDS,
         run: |trial| Box::pin(watch::weights(trial)),
-        runs_once: false,
-        ..DEFAULT
     },
     Workload {
         name: "instance",
         description: "an instance changes, 100 ms after the last of 10,000 watchers had the last change",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(watch::instance(trial, 1)),
-        runs_once: false,
     },
     Workload {
         name: "instance-x10",
         description: "the same with 100,000 watchers",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(watch::instance(trial, 10)),
-        ..DEFAULT
     },
     Workload {
         name: "xds",
         description: "weights change: server CPU for 5,000 xDS clients, and for as many callers with the crate",
         backends: &["trimtab"],
         run: |trial| Box::pin(xds::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "deploy",
         description: "1,000 instances are replaced in 10 s while 5,000 callers watch, with a rollback",
         backends: &["trimtab"],
         run: |trial| Box::pin(deploy::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "herd",
         description: "10,000 callers connect to 3 replicas in one second, while keepalives and writes go on",
         backends: &["trimtab-tls"],
         run: |trial| Box::pin(herd::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "learners",
         description: "the CPU time of the leader, without and with 10,000 callers on replicas without a vote",
         backends: &["trimtab"],
         run: |trial| Box::pin(learners::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "memory",
         description: "memory of an instance; time from a start after SIGKILL to the first correct answer",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(memory::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "expiry",
         description: "40 of 100 instances of each service send no more keepalives, while others go on",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(expiry::run(trial)),
-        runs_once: false,
     },
     Workload {
         name: "failover",
         description: "the leader of 3 replicas is killed, or stops: the time until writes succeed",
         backends: &["trimtab", "trimtab-tls", "etcd"],
         run: |trial| Box::pin(failover::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "reconnect",
         description: "the leader of 3 replicas is killed: the time until all of its watchers watch again",
         backends: &["trimtab", "trimtab-tls"],
         run: |trial| Box::pin(reconnect::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "pick",
         description: "the CPU time of a pick, and of a call through the balancer and over a tonic channel",
         backends: &["trimtab"],
         run: |trial| Box::pin(pick::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "rollouts",
         description: "1,000 rollouts bake while callers report: the CPU time of the leader of 3 replicas",
         backends: &["trimtab"],
         run: |trial| Box::pin(rollouts::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "dependencies",
         description: "1,000 services each call 10 others: the CPU time of the leader of 3 replicas",
         backends: &["trimtab"],
         run: |trial| Box::pin(rollouts::dependencies::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "long-windows",
         description: "the CPU time that the long windows of alarms add for 1,000 services",
         backends: &["trimtab"],
         run: |trial| Box::pin(long_windows::run(trial)),
-        ..DEFAULT
     },
 ];
 

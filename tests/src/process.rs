@@ -152,12 +152,31 @@ impl Process {
         }
     }
 
-    /// Starts a program whose stdout is read with [`Process::line`]. The stderr is the one that
-    /// `command` sets.
+    /// Starts a program whose stdout is read with [`Process::line`]. Its stderr becomes output of
+    /// the test, so it is shown only if the test fails.
     ///
     /// # Panics
     /// When the program cannot be started.
-    pub fn start_with_lines(name: &str, command: Command) -> Process {
+    #[allow(clippy::print_stderr, reason = "the test harness captures this macro")]
+    pub fn start_with_lines(name: &str, mut command: Command) -> Process {
+        command.stderr(Stdio::piped());
+        let mut process = Process::start_with_lines_and_stderr(name, command);
+
+        // It is not joined, because a child of the program can keep the pipe open.
+        let stderr = BufReader::new(process.child.stderr.take().expect("piped"));
+        std::thread::spawn(move || {
+            for line in stderr.split(b'\n').map_while(Result::ok) {
+                eprintln!("{}", String::from_utf8_lossy(&line));
+            }
+        });
+        process
+    }
+
+    /// As [`Process::start_with_lines`]. The stderr is the one that `command` sets.
+    ///
+    /// # Panics
+    /// When the program cannot be started.
+    pub fn start_with_lines_and_stderr(name: &str, command: Command) -> Process {
         let (sender, lines) = channel();
         let mut process = Process::start_with_stderr(name, command, move |line| {
             // This fails if the test has ended.

@@ -98,7 +98,7 @@ impl Registry {
         trimtab.args(&self.membership[&id]);
         trimtab.args(self.harness.arguments(id)).args(flags);
         trimtab.stderr(log_file(&name, &self.harness.directory));
-        let process = Process::start_with_lines(&name, trimtab);
+        let process = Process::start_with_lines_and_stderr(&name, trimtab);
         self.processes.entry(id).or_insert(process)
     }
 

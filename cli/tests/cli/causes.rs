@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::sync::mpsc;
 use std::thread;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::harness::Harness;
 use trimtab_tests::process::Process;

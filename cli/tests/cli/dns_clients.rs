@@ -89,7 +89,7 @@ impl Haproxy {
         let mut haproxy = user_command("haproxy", &["-q", "-db", "-f", &file]);
         haproxy.stderr(std::process::Stdio::null());
         Self {
-            _process: Process::start_with_lines("haproxy", haproxy),
+            _process: Process::start_with_lines_and_stderr("haproxy", haproxy),
             socket,
         }
     }

@@ -18,7 +18,7 @@ fn start(registry: &Registry, arguments: &[&str], log: &str) -> Process {
     command.env("TRIMTAB_ENDPOINTS", registry.endpoints());
     command.env_remove("TRIMTAB_LOG");
     command.stderr(File::create(log).unwrap());
-    Process::start_with_lines(arguments[0], command)
+    Process::start_with_lines_and_stderr(arguments[0], command)
 }
 
 fn wait_for_line(log: &str, text: &str) {

@@ -32,7 +32,7 @@ impl Replica {
         command.args(["--http", &metrics, "--data-dir"]);
         command.arg(directory.path());
         command.env("TRIMTAB_LOG", "info").stderr(output);
-        let process = Process::start_with_lines("replica", command);
+        let process = Process::start_with_lines_and_stderr("replica", command);
         wait_until("an answer of the replica", || {
             let done = run(&["services", "--endpoints", &endpoint]);
             (done.code == Some(0)).then_some(())

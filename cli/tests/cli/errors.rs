@@ -238,5 +238,8 @@ fn closed_stdout_does_not_hide_the_exit_code() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut check = crate::process::trimtab(&["status", "catalog", "--check", &endpoints]);
-    assert_eq!(check.stdout(writer).status().unwrap().code(), Some(11));
+    assert_eq!(
+        check.stdout(writer).output().unwrap().status.code(),
+        Some(11)
+    );
 }

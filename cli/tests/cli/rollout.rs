@@ -99,7 +99,7 @@ impl Job {
             .args(["--endpoints", endpoints])
             .current_dir(&directory)
             .stderr(log_file("stderr", directory.path()));
-        let process = Process::start_with_lines(line, command);
+        let process = Process::start_with_lines_and_stderr(line, command);
         Self { process, directory }
     }
 

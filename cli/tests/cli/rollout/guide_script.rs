@@ -104,7 +104,7 @@ fn start_script(registry: &Registry, directory: &Path) -> Process {
             ("BAKE_TIME", BAKE_TIME),
         ])
         .stderr(log_file("script", directory));
-    Process::start_with_lines("deploy", command)
+    Process::start_with_lines_and_stderr("deploy", command)
 }
 
 #[test]

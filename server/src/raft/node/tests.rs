@@ -3,6 +3,7 @@
 mod cadence;
 mod cluster;
 mod divergence;
+mod late_rejection;
 mod members;
 mod orphaned;
 

@@ -109,13 +109,13 @@ impl Probe {
                 program = below_run(&program, &name, setup.run_flags);
             }
             program.stderr(log_file(&name, ground.directory));
-            Client::Program(Process::start_with_lines(&name, program))
+            Client::Program(Process::start_with_lines_and_stderr(&name, program))
         };
         let mut python = command(&ground.installs.python);
         let mut edge = None;
         let client = match kind {
             Kind::Crate => Client::Ours(OnDemand::start(ground.registry, setup)),
-            Kind::Grpcio => {
+            Kind::Grpcio | Kind::GrpcioWithKeepalive => {
                 python.args([PYTHON, &target]);
                 start(python, Some(bootstrap(ground, &name, &flags)))
             }

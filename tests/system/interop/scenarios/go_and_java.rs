@@ -128,7 +128,7 @@ fn start_release(ground: &Ground<'_>, group: &str, tls: &Path) -> [Process; 2] {
             .arg(tls);
         instance.args(["--endpoints", &ground.registry.endpoints()]);
         instance.stderr(log_file(&id, ground.directory));
-        let instance = Process::start_with_lines(&id, instance);
+        let instance = Process::start_with_lines_and_stderr(&id, instance);
         instance.line();
         instance
     })

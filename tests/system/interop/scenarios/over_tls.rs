@@ -218,7 +218,7 @@ pub(super) fn start_instance(ground: &Ground<'_>, service: &str, certificate: &P
     instance.arg(certificate);
     instance.args(["--endpoints", &ground.registry.endpoints()]);
     instance.stderr(log_file(service, ground.directory));
-    let instance = Process::start_with_lines(service, instance);
+    let instance = Process::start_with_lines_and_stderr(service, instance);
     instance.line();
     instance
 }
@@ -235,7 +235,7 @@ fn start_server(
     let mut server = command(&ground.installs.python);
     server.args([SERVER, "0"]).args(serves);
     server.stderr(log_file(&name, ground.directory));
-    let server = Process::start_with_lines(&name, server);
+    let server = Process::start_with_lines_and_stderr(&name, server);
     let address = format!("127.0.0.1:{}", server.line());
     let mut register = command(TRIMTAB);
     register.args(["register", SERVICE, group, &address]);
