@@ -10,7 +10,7 @@ const ACTOR_BYTES_MAX: usize = 128;
 pub(crate) fn default_actor() -> String {
     let user = ["USER", "LOGNAME", "USERNAME"]
         .into_iter()
-        .find_map(|name| present(env::var(name).ok()?));
+        .find_map(|name| non_empty(env::var(name).ok()?));
     join(user.as_deref(), host().as_deref())
 }
 
@@ -20,6 +20,7 @@ fn join(user: Option<&str>, host: Option<&str>) -> String {
         (Some(name), None) | (None, Some(name)) => name.to_owned(),
         (None, None) => "unknown".to_owned(),
     };
+
     let end = (0..=ACTOR_BYTES_MAX.min(actor.len()))
         .rev()
         .find(|end| actor.is_char_boundary(*end));
@@ -28,13 +29,13 @@ fn join(user: Option<&str>, host: Option<&str>) -> String {
 
 /// Returns the name of this machine.
 pub(crate) fn host() -> Option<String> {
-    let from_file = |path: &str| present(fs::read_to_string(path).ok()?);
+    let from_file = |path: &str| non_empty(fs::read_to_string(path).ok()?);
     from_file("/proc/sys/kernel/hostname")
         .or_else(|| from_file("/etc/hostname"))
-        .or_else(|| present(env::var("HOSTNAME").ok()?))
+        .or_else(|| non_empty(env::var("HOSTNAME").ok()?))
 }
 
-fn present(text: String) -> Option<String> {
+fn non_empty(text: String) -> Option<String> {
     let text = text.trim();
     (!text.is_empty()).then(|| text.to_owned())
 }

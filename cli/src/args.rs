@@ -115,9 +115,12 @@ impl GlobalArgs {
 
     /// The certificate files. `None`: no TLS.
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, CliError> {
-        let load = |directory| Credentials::load(directory, GRACE_MAX);
-        let credentials = self.tls_dir().map(load).transpose();
-        Ok(credentials.map_err(|error| Error::Invalid(error.to_string().into()))?)
+        let Some(directory) = self.tls_dir() else {
+            return Ok(None);
+        };
+        let credentials = Credentials::load(directory, GRACE_MAX)
+            .map_err(|error| Error::Invalid(error.to_string().into()))?;
+        Ok(Some(credentials))
     }
 
     /// A client of the registry, for a process that calls services or is an instance.
@@ -289,28 +292,9 @@ impl ChangeArgs {
         &self,
         services: &[&str],
     ) -> Result<Vec<Option<u64>>, CliError> {
-        let usage = |message: String| CliError::new(ExitCode::Usage, message);
         let mut expected = vec![None; services.len()];
         for given in &self.expect_revision {
-            let position = match (&given.service, services) {
-                (None, [_]) => 0,
-                (None, _) => {
-                    return Err(usage(format!(
-                        "--expect-revision {}: for several services, name the service, for example {}={}",
-                        given.revision,
-                        services.first().copied().unwrap_or_default(),
-                        given.revision
-                    )));
-                }
-                (Some(service), _) => services
-                    .iter()
-                    .position(|changed| changed == service)
-                    .ok_or_else(|| {
-                        usage(format!(
-                            "--expect-revision names {service}, which this command does not change"
-                        ))
-                    })?,
-            };
+            let position = given.position_in(services)?;
             if let Some(slot) = expected.get_mut(position) {
                 *slot = Some(given.revision);
             }
@@ -322,6 +306,30 @@ impl ChangeArgs {
     pub(crate) fn expected_revision(&self, service: &str) -> Result<Option<u64>, CliError> {
         let expected = self.expected_revisions(&[service])?;
         Ok(expected.first().copied().flatten())
+    }
+}
+
+impl ExpectedRevision {
+    /// Returns the index of the service that this revision applies to.
+    fn position_in(&self, services: &[&str]) -> Result<usize, CliError> {
+        let usage = |message: String| CliError::new(ExitCode::Usage, message);
+        match (&self.service, services) {
+            (None, [_]) => Ok(0),
+            (None, _) => Err(usage(format!(
+                "--expect-revision {}: for several services, name the service, for example {}={}",
+                self.revision,
+                services.first().copied().unwrap_or_default(),
+                self.revision
+            ))),
+            (Some(service), _) => services
+                .iter()
+                .position(|changed| changed == service)
+                .ok_or_else(|| {
+                    usage(format!(
+                        "--expect-revision names {service}, which this command does not change"
+                    ))
+                }),
+        }
     }
 }
 
@@ -348,6 +356,7 @@ pub(crate) fn service_groups(words: &[String]) -> Result<Vec<(&str, &str)>, CliE
     {
         return Ok(vec![(service, group)]);
     }
+
     words
         .iter()
         .map(|word| {

@@ -90,16 +90,19 @@ pub(crate) async fn make<T: Outcome>(
     send: impl AsyncFnOnce(&ChangeOptions) -> Result<T, Error>,
     text: impl FnOnce(&T) -> String,
 ) -> Result<Made<T>, CliError> {
-    let (options, output) = (args.options(), context.output);
+    let options = args.options();
     let sent = Instant::now();
     let outcome = send(&options)
         .await
         .map_err(|cause| error(cause, &options))?;
+
+    let output = context.output;
     output.result(&outcome, text)?;
     output.warnings(outcome.warnings());
     if outcome.is_dry_run() {
         output.note(DRY_RUN);
     }
+
     Ok(Made {
         outcome,
         sent,
@@ -137,18 +140,20 @@ pub(crate) async fn routes<T: RouteOutcome>(
 ) -> Result<(), CliError> {
     let made = make(context, args, send, |outcome: &T| tables(outcome.changes())).await?;
     let outcome = &made.outcome;
-    match (outcome.changes().is_empty(), outcome.warnings().is_empty()) {
-        (true, true) => context
-            .output
-            .note("nothing to change: the route is like this already"),
-        // The warning has the reason.
-        (true, false) => {}
-        (false, _) if made.waits || outcome.is_dry_run() => {}
-        (false, _) => {
-            let revision = format!("revision {}", outcome.revision());
-            context.output.note(&revision);
+
+    if outcome.changes().is_empty() {
+        // If there is a warning, it already says why nothing changed.
+        if outcome.warnings().is_empty() {
+            context
+                .output
+                .note("nothing to change: the route is like this already");
         }
+    } else if !made.waits && !outcome.is_dry_run() {
+        context
+            .output
+            .note(&format!("revision {}", outcome.revision()));
     }
+
     let check = async || replaced::check_routes(context, services, outcome.revision()).await;
     made.follow(context, args, services, check).await
 }
@@ -181,11 +186,13 @@ pub(crate) async fn edit(
     plan: impl Fn(&Route) -> ServiceShift,
 ) -> Result<(), CliError> {
     let expected = args.expected_revision(service)?;
+
     let send = async |options: &ChangeOptions| {
         let options = ChangeOptions {
             retry,
             ..options.clone()
         };
+
         let mut attempts = 1;
         loop {
             let current = context.admin.route(service).await?;
@@ -201,6 +208,7 @@ pub(crate) async fn edit(
             }
         }
     };
+
     routes(context, args, &[service.to_owned()], send).await
 }
 
@@ -225,36 +233,48 @@ pub(crate) fn tables(changes: &[RouteChange]) -> String {
 fn change_table(change: &RouteChange) -> String {
     let nothing = Route::default();
     let before = change.before.as_ref().unwrap_or(&nothing);
-    let differences = route::differences(&route::policy(before), &route::policy(change.after()));
+    let after = change.after();
+    let differences = route::differences(&route::policy(before), &route::policy(after));
+    let has_other_rules = before.rules != after.rules;
+
     let mut text = String::new();
-    let has_other_rules = before.rules != change.after().rules;
-    if before.weights != change.after().weights || (differences.is_empty() && !has_other_rules) {
+    if before.weights != after.weights || (differences.is_empty() && !has_other_rules) {
         text.push_str(&weight_table(change, before));
     }
     if has_other_rules {
         text.push_str(&rules::change_table(change, before));
     }
     if !differences.is_empty() {
-        let mut table = Table::new(&["SERVICE", "SETTING", "BEFORE", "AFTER"]);
-        for (setting, old, new) in differences {
-            table.row([
-                change.service.clone().into(),
-                setting.into(),
-                old.into(),
-                Cell::styled(new, NOTICE),
-            ]);
-        }
-        text.push_str(&table.render());
+        text.push_str(&policy_table(&change.service, differences));
     }
     text
 }
 
+fn policy_table(service: &str, differences: Vec<route::Difference>) -> String {
+    let mut table = Table::new(&["SERVICE", "SETTING", "BEFORE", "AFTER"]);
+    for difference in differences {
+        table.row([
+            service.into(),
+            difference.setting.into(),
+            difference.before.into(),
+            Cell::styled(difference.after, NOTICE),
+        ]);
+    }
+    table.render()
+}
+
 fn weight_table(change: &RouteChange, before: &Route) -> String {
-    let groups = before.weights.iter().chain(&change.after().weights);
-    let groups = groups.map(|weight| &weight.group);
+    let groups: BTreeSet<_> = before
+        .weights
+        .iter()
+        .chain(&change.after().weights)
+        .map(|weight| &weight.group)
+        .collect();
+
     let mut table = Table::new(&["SERVICE", "GROUP", ">BEFORE", ">AFTER"]);
-    for group in groups.collect::<BTreeSet<_>>() {
-        let (old, new) = (before.weight(group), change.after().weight(group));
+    for group in groups {
+        let old = before.weight(group);
+        let new = change.after().weight(group);
         let style = match new.cmp(&old) {
             Ordering::Greater => GOOD,
             Ordering::Less => NOTICE,

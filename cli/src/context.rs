@@ -10,15 +10,15 @@ use crate::args::{GlobalArgs, WAIT_DEFAULT};
 use crate::error::{CliError, no_quorum};
 use crate::output::{Format, Output};
 
-/// A command has waited long for its next change, so a short outage of the registry must not end
-/// it.
+/// How long a request is retried after a long wait. A short outage of the registry must not end a
+/// command that has waited so long.
 const NEXT_CHANGE_RETRIED_FOR: Duration = Duration::from_secs(130);
 
 /// The warning about data from a replica without a leader.
 pub(crate) const STALE: &str = "the replica that answered has no leader: this may be old";
 
 /// Prints why a change takes long. The cause may be a wrong address.
-fn tell_retry(error: &Error) {
+fn print_retry(error: &Error) {
     let cause = no_quorum(error).unwrap_or_else(|| error.to_string());
     Output::new(Format::Table).note(&format!("{cause}; trying again"));
 }
@@ -36,18 +36,16 @@ pub(crate) struct Context {
 impl Context {
     /// Creates a context. It opens no connection yet.
     pub(crate) fn new(global: &GlobalArgs, output: Output) -> Result<Self, CliError> {
-        let cluster = global.replicas()?;
-        let admin = AdminClient::new(cluster).with_change_deadline(WAIT_DEFAULT);
-        let admin = if output.is_json() {
-            admin
-        } else {
-            admin.on_retry(tell_retry)
-        };
+        let mut admin = AdminClient::new(global.replicas()?).with_change_deadline(WAIT_DEFAULT);
+        if !output.is_json() {
+            admin = admin.on_retry(print_retry);
+        }
+        if let Some(timeout) = global.timeout {
+            admin = admin.with_total_deadline(timeout);
+        }
+
         Ok(Self {
-            admin: match global.timeout {
-                Some(timeout) => admin.with_total_deadline(timeout),
-                None => admin,
-            },
+            admin,
             output,
             uses_tls: global.tls_dir().is_some(),
             started: Instant::now(),
@@ -56,7 +54,8 @@ impl Context {
     }
 
     /// Returns a context whose time limit begins now, for a change that the command has waited for.
-    /// The limit is that of other changes, or `--timeout` if that is shorter.
+    /// `--timeout` applies only if it is shorter than [`WAIT_DEFAULT`]. Otherwise the wait for
+    /// callers has its default, and requests are retried for [`NEXT_CHANGE_RETRIED_FOR`].
     pub(crate) fn for_next_change(&self) -> Self {
         let limit = self.timeout.filter(|limit| *limit < WAIT_DEFAULT);
         Self {

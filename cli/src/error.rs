@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use trimtab_client::Error;
 use trimtab_proto::error_details::{ErrorDetails, Reason};
 
-/// The exit codes that `trimtab --help` documents. Scripts depend on numbers and names.
+/// The exit codes that `trimtab exit-codes` lists. Scripts depend on their numbers and names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExitCode {
     /// The reader of stdout closed the pipe.
@@ -38,7 +38,7 @@ pub(crate) enum ExitCode {
     NoSuchProgram = 127,
 }
 
-/// Shown under `trimtab --help`.
+/// The text that `trimtab exit-codes` prints.
 pub(crate) const EXIT_CODES_HELP: &str = "\
 Exit codes, and the codes of errors in JSON:
   0  done
@@ -168,12 +168,14 @@ impl CliError {
 
     /// Names the flags for the fields of the request that a refusal names.
     fn name_flags(&mut self, details: &ErrorDetails) {
-        let mut flags = FLAGS.iter();
-        if let Some((field, flag)) =
-            flags.find(|(field, _)| details.field.as_deref() == Some(field))
+        let refused_field = details.field.as_deref();
+        if let Some((field, flag)) = FLAGS
+            .iter()
+            .find(|(field, _)| refused_field == Some(*field))
         {
             self.message = self.message.replacen(field, flag, 1);
         }
+
         let flag = |field: &String| format!("--{}", field.replace('_', "-"));
         let overrides: Vec<String> = details.overrides.iter().map(flag).collect();
         if !overrides.is_empty() {
@@ -219,51 +221,60 @@ pub(crate) fn no_quorum(error: &Error) -> Option<String> {
     let Error::Unavailable { errors, .. } = error else {
         return None;
     };
-    let mut attempts = errors.0.iter();
-    let cause = &attempts
-        .find(|attempt| attempt.reason == Some(Reason::NoQuorum))?
-        .error;
-    Some(format!("nothing was changed: {cause}"))
+    let attempt = errors
+        .0
+        .iter()
+        .find(|attempt| attempt.reason == Some(Reason::NoQuorum))?;
+    Some(format!("nothing was changed: {}", attempt.error))
+}
+
+fn exit_code(error: &Error) -> ExitCode {
+    match error {
+        Error::Invalid(_) => ExitCode::InvalidArgument,
+        Error::NotFound(_) => ExitCode::NotFound,
+        Error::Refused(_) => ExitCode::Refused,
+        Error::NotReady(_) => ExitCode::NotReady,
+        Error::Conflict(_) => ExitCode::Conflict,
+        Error::PermissionDenied(_) => ExitCode::PermissionDenied,
+        Error::Unauthenticated { .. } => ExitCode::Unauthenticated,
+        Error::Unavailable { .. } | Error::Deadline { .. } => ExitCode::Unavailable,
+        Error::UnknownOutcome { .. } => ExitCode::OutcomeUnknown,
+        _ => ExitCode::Failed,
+    }
+}
+
+/// Returns advice for an error that is caused by the connection to the replicas.
+fn connection_hint(error: &Error) -> Option<&'static str> {
+    match error {
+        Error::Unauthenticated { errors, .. } => {
+            let needs_tls = errors
+                .0
+                .iter()
+                .any(|failure| failure.reason == Some(Reason::TlsRequired));
+            if needs_tls {
+                Some("or name the directory of your certificate with --tls")
+            } else {
+                Some("`trimtab cert show` shows the certificate that this command uses")
+            }
+        }
+        Error::Unavailable { .. } if no_quorum(error).is_some() => Some(
+            "calls continue. Start the replicas that are down, with their own data directories; `trimtab cluster status` shows them",
+        ),
+        Error::Unavailable { .. } => {
+            Some("are the replicas running? Name them with --endpoints or TRIMTAB_ENDPOINTS")
+        }
+        _ => None,
+    }
 }
 
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
-        let (exit, hint) = match &error {
-            Error::Invalid(_) => (ExitCode::InvalidArgument, None),
-            Error::NotFound(_) => (ExitCode::NotFound, None),
-            Error::Refused(_) => (ExitCode::Refused, None),
-            Error::NotReady(_) => (ExitCode::NotReady, None),
-            Error::Conflict(_) => (ExitCode::Conflict, None),
-            Error::PermissionDenied(_) => (ExitCode::PermissionDenied, None),
-            Error::Unauthenticated { errors, .. }
-                if (errors.0.iter()).any(|failure| failure.reason == Some(Reason::TlsRequired)) =>
-            {
-                (
-                    ExitCode::Unauthenticated,
-                    Some("or name the directory of your certificate with --tls"),
-                )
-            }
-            Error::Unauthenticated { .. } => (
-                ExitCode::Unauthenticated,
-                Some("`trimtab cert show` shows the certificate that this command uses"),
-            ),
-            Error::Unavailable { .. } if no_quorum(&error).is_some() => (
-                ExitCode::Unavailable,
-                Some(
-                    "calls continue. Start the replicas that are down, with their own data directories; `trimtab cluster status` shows them",
-                ),
-            ),
-            Error::Unavailable { .. } => (
-                ExitCode::Unavailable,
-                Some("are the replicas running? Name them with --endpoints or TRIMTAB_ENDPOINTS"),
-            ),
-            Error::UnknownOutcome { .. } => (ExitCode::OutcomeUnknown, None),
-            Error::Deadline { .. } => (ExitCode::Unavailable, None),
-            _ => (ExitCode::Failed, None),
-        };
         let message = no_quorum(&error).unwrap_or_else(|| error.to_string());
-        let mut failure = Self::new(exit, message);
-        failure.hints.extend(hint.map(str::to_owned));
+        let mut failure = Self::new(exit_code(&error), message);
+        failure
+            .hints
+            .extend(connection_hint(&error).map(str::to_owned));
+
         if let Error::Invalid(refusal) | Error::Refused(refusal) | Error::NotReady(refusal) = error
         {
             failure.name_flags(&refusal.details);

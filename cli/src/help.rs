@@ -2,9 +2,10 @@
 
 use clap::Command;
 
-/// The commands of each day. They are shown with their descriptions.
+/// The commands that are used most. They are shown with their descriptions.
 const MAIN: &str = "demo run xds check status console rollout rollback teardown";
 
+/// The other commands, by task. Only their names are shown.
 const OTHERS: &[(&str, &str)] = &[
     (
         "Move calls by hand:",
@@ -19,18 +20,23 @@ const OTHERS: &[(&str, &str)] = &[
     ("For scripts:", "exit-codes, completions"),
 ];
 
-/// The options are left out, so that the text fits a screen. Each command lists them.
+/// Sets the help template. It leaves out the options, so that the text fits a screen. The help of
+/// each command lists them.
 pub(crate) fn with_groups(command: Command) -> Command {
     let styles = command.get_styles();
-    let (heading, literal) = (styles.get_header(), styles.get_literal());
+    let heading = styles.get_header();
+    let literal = styles.get_literal();
+
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for verb in MAIN
         .split(' ')
         .filter_map(|name| command.find_subcommand(name))
     {
-        let (name, about) = (verb.get_name(), verb.get_about().unwrap_or_default());
+        let name = verb.get_name();
+        let about = verb.get_about().unwrap_or_default();
         template += &format!("  {literal}{name:<10}{literal:#}{about}\n");
     }
+
     template += "\n";
     for (title, names) in OTHERS {
         template += &format!(
@@ -39,6 +45,7 @@ pub(crate) fn with_groups(command: Command) -> Command {
             21 - title.len()
         );
     }
+
     template += "\nAdd --help to a command to see its options and examples.";
     command.help_template(template)
 }

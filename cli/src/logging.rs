@@ -32,20 +32,24 @@ pub(crate) enum LogFormat {
 pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
     let given = std::env::var("TRIMTAB_LOG").unwrap_or_default();
     let directives = if given.is_empty() { default } else { &given };
-    let filter = format!("{LIBRARIES},{directives}").parse::<Targets>();
-    let filter = filter.map_err(|error| {
-        CliError::new(
-            ExitCode::InvalidArgument,
-            format!("TRIMTAB_LOG is {directives:?}: {error}"),
-        )
-    })?;
+    let filter = format!("{LIBRARIES},{directives}")
+        .parse::<Targets>()
+        .map_err(|error| {
+            CliError::new(
+                ExitCode::InvalidArgument,
+                format!("TRIMTAB_LOG is {directives:?}: {error}"),
+            )
+        })?;
+
     queue::start(format == LogFormat::Json)?;
+
     let coloured = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let lines = fmt::layer().with_writer(|| LogWriter).with_ansi(coloured);
     let lines = match format {
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
+
     tracing_subscriber::registry()
         .with(lines.with_filter(filter))
         .init();

@@ -161,8 +161,8 @@ enum Command {
 }
 
 impl Command {
-    /// Whether the command reads or changes the registry as an operator. An instance must start in
-    /// any case.
+    /// Whether the command reads or changes the registry as an operator. A command that runs an
+    /// instance skips the check, because the instance must start even with mixed endpoints.
     fn needs_one_cluster(&self) -> bool {
         match self {
             Self::Serve(_)
@@ -187,10 +187,12 @@ fn main() -> process::ExitCode {
     if run_command::parent_death_signal::is_asked_for() {
         return run_command::parent_death_signal::become_program();
     }
+
     let matches = help::with_groups(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.color.apply();
     let output = Output::new(cli.global.output);
+
     let runtime = Builder::new_multi_thread().enable_all().build();
     let code = conclude(output, runtime, dispatch(&cli, output));
     queue::flush();
@@ -219,12 +221,13 @@ fn conclude(
 /// Runs the command. The exit code is 0, or the exit code of the program that `trimtab run`
 /// started.
 async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliError> {
-    // Only for commands that send requests to the registry. For the other commands, the endpoints
-    // may be invalid.
-    let context = || Context::new(&cli.global, output);
     if cli.command.needs_one_cluster() {
         one_cluster::check(&cli.global).await?;
     }
+
+    // The context is created on demand, so a command that sends no request to the registry also
+    // works with invalid endpoints.
+    let context = || Context::new(&cli.global, output);
     match &cli.command {
         Command::Serve(command) => serve::run(command, &cli.global, output).await,
         Command::Check(args) => check::run(args, &context()?).await,

@@ -27,6 +27,7 @@ pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     if addresses.len() < 2 {
         return Ok(());
     }
+
     let credentials = global.credentials()?;
     let mut asked = JoinSet::new();
     for address in addresses {
@@ -37,6 +38,7 @@ pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
         asked.spawn(async move { Some((address, identify(&replica).await?)) });
     }
     let answers = asked.join_all().await.into_iter().flatten().collect();
+
     match conflict(&answers) {
         None => Ok(()),
         Some(conflict) => Err(CliError::new(ExitCode::Refused, conflict).hint(
@@ -74,10 +76,14 @@ fn conflict(answers: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<Stri
     let mut clusters = BTreeMap::<u64, Vec<String>>::new();
     let mut replicas = BTreeMap::new();
     for (address, answer) in answers {
-        let (cluster_id, id) = (answer.cluster_id, answer.replica_id);
-        (clusters.entry(cluster_id).or_default()).push(address.to_string());
-        if let Some((other, process_id)) =
-            replicas.insert((cluster_id, id), (address, answer.process_id))
+        let id = answer.replica_id;
+        clusters
+            .entry(answer.cluster_id)
+            .or_default()
+            .push(address.to_string());
+
+        let earlier = replicas.insert((answer.cluster_id, id), (address, answer.process_id));
+        if let Some((other, process_id)) = earlier
             && process_id != answer.process_id
         {
             return Some(format!(
@@ -85,8 +91,16 @@ fn conflict(answers: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<Stri
             ));
         }
     }
-    let named = (clusters.iter())
-        .map(|(id, addresses)| format!("{} to cluster {id:016x}", addresses.join(",")));
-    let named = named.collect::<Vec<_>>().join("; ");
-    (clusters.len() > 1).then(|| format!("the endpoints belong to different clusters: {named}"))
+
+    if clusters.len() < 2 {
+        return None;
+    }
+    let memberships: Vec<String> = clusters
+        .iter()
+        .map(|(id, addresses)| format!("{} to cluster {id:016x}", addresses.join(",")))
+        .collect();
+    Some(format!(
+        "the endpoints belong to different clusters: {}",
+        memberships.join("; ")
+    ))
 }

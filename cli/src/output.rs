@@ -116,9 +116,11 @@ impl Output {
         let Some((_, terminal_size::Height(height))) = size else {
             return to_stdout(text);
         };
+
         // The last line is for the cursor.
-        let most = usize::from(height).saturating_sub(1);
-        let text: String = text.split_inclusive('\n').take(most).collect();
+        let lines_max = usize::from(height).saturating_sub(1);
+        let text: String = text.split_inclusive('\n').take(lines_max).collect();
+
         live.erase(io::stdout().lock())?;
         live.draw(&text, anstream::stdout().lock())?;
         Ok(())
@@ -167,7 +169,7 @@ impl Output {
     /// Replaces the progress line. It is printed only if stderr is a terminal.
     pub(crate) fn progress(self, text: &str) {
         if self.attended {
-            // Not through the colour filter, which would remove the control sequence.
+            // This bypasses the colour filter, which would remove the control sequence.
             let mut stderr = io::stderr().lock();
             let _ = write!(stderr, "\r\u{1b}[2K{text}").and_then(|()| stderr.flush());
         }
@@ -186,8 +188,8 @@ impl Output {
             to_stderr(&(error.to_json() + "\n"));
         } else {
             let text = error.to_text();
-            let told = text.strip_prefix("error:").unwrap_or(&text);
-            to_stderr(&format!("{BAD}error:{BAD:#}{told}\n"));
+            let message = text.strip_prefix("error:").unwrap_or(&text);
+            to_stderr(&format!("{BAD}error:{BAD:#}{message}\n"));
         }
     }
 }
@@ -207,6 +209,7 @@ fn to_stdout(text: &str) -> Result<(), CliError> {
         queue.push(text.as_bytes());
         return Ok(());
     }
+
     let mut stdout = anstream::stdout().lock();
     let written = stdout
         .write_all(text.as_bytes())
@@ -224,6 +227,7 @@ pub(crate) fn to_stderr(text: &str) {
     if let Some(queue) = queue::STDERR.get() {
         return queue.push(text.as_bytes());
     }
+
     let mut stderr = anstream::stderr().lock();
     let _ = stderr
         .write_all(text.as_bytes())

@@ -60,6 +60,7 @@ impl RegistrationArgs {
     pub(crate) fn check(&self, service: &str, group: &str) -> Result<(), String> {
         check_service("--service", service)?;
         check_name("--group", group, NAME_BYTES_MAX)?;
+
         // An id with a colon is an address.
         if let Some(id) = self.id.as_ref().filter(|id| !id.contains(':')) {
             check_name("--id", id, ID_BYTES_MAX)?;
@@ -67,6 +68,7 @@ impl RegistrationArgs {
         if let Some(zone) = self.zone.as_ref().filter(|zone| !zone.is_empty()) {
             check_name("--zone", zone, ID_BYTES_MAX)?;
         }
+
         if let Some(capacity) = self
             .capacity
             .filter(|capacity| !CAPACITY.contains(capacity))

@@ -13,26 +13,27 @@ use crate::output::live::Live;
 use crate::output::table::{BAD, wrapped};
 
 /// The interval between requests.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows the result of `look` every second. While the registry is unavailable, the last known
+/// Shows the result of `fetch` every second. While the registry is unavailable, the last known
 /// result stays.
 pub(crate) async fn every_second<T: Serialize>(
     context: &Context,
-    look: impl AsyncFn(&AdminClient) -> Result<T, Error>,
+    fetch: impl AsyncFn(&AdminClient) -> Result<T, Error>,
     text: impl Fn(&T) -> String,
 ) -> Result<(), CliError> {
     let output = context.output;
     let mut live = Live::default();
     let mut last = String::new();
+
     loop {
         // Each request has the whole time of `--timeout`.
-        let admin = context.admin.clone();
-        let admin = match context.timeout() {
-            Some(timeout) => admin.with_total_deadline(timeout),
-            None => admin,
-        };
-        match look(&admin).await {
+        let mut admin = context.admin.clone();
+        if let Some(timeout) = context.timeout() {
+            admin = admin.with_total_deadline(timeout);
+        }
+
+        match fetch(&admin).await {
             Ok(shown) if output.is_json() => output.line(&shown, |_| String::new())?,
             Ok(shown) => {
                 last = text(&shown);
@@ -42,11 +43,12 @@ pub(crate) async fn every_second<T: Serialize>(
                 output.warn(&error.to_string());
             }
             Err(error) if error.is_transient() => {
-                let away = wrapped("alarm:", BAD, &format!("this may be old: {error}"));
-                output.redraw(&mut live, &(away + &last))?;
+                let alarm = wrapped("alarm:", BAD, &format!("this may be old: {error}"));
+                output.redraw(&mut live, &(alarm + &last))?;
             }
             Err(error) => return Err(error.into()),
         }
-        sleep(LOOK_INTERVAL).await;
+
+        sleep(POLL_INTERVAL).await;
     }
 }

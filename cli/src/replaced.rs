@@ -51,21 +51,30 @@ fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
         .position(|change| change.revision <= revision)?;
     let (newer, older) = history.split_at(position);
     let made = older.first()?;
-    let before = made.before.as_ref();
-    let set_weights = before.is_none_or(|before| before.weights != made.after().weights);
-    let replaces = |later: &&RouteChange| {
-        if set_weights {
-            later.after().weights != made.after().weights
-        } else if let Some(before) = before.filter(|before| before.rules != made.after().rules) {
-            let now = &later.after().rules;
-            rules::except(made.after(), before).any(|added| !now.contains(added))
-                || rules::except(before, made.after()).any(|removed| now.contains(removed))
-        } else {
-            later.after().policy != made.after().policy
-        }
+
+    // The settings are in effect if a later change has restored them.
+    if !replaces(newer.first()?, made) {
+        return None;
+    }
+    newer.iter().rev().find(|later| replaces(later, made))
+}
+
+/// Whether the route after `later` lacks the settings that `made` has changed.
+fn replaces(later: &RouteChange, made: &RouteChange) -> bool {
+    let intended = made.after();
+    let now = later.after();
+    let Some(before) = &made.before else {
+        return now.weights != intended.weights;
     };
-    newer.first().filter(replaces)?;
-    newer.iter().rev().find(replaces)
+
+    if before.weights != intended.weights {
+        now.weights != intended.weights
+    } else if before.rules != intended.rules {
+        rules::except(intended, before).any(|added| !now.rules.contains(added))
+            || rules::except(before, intended).any(|removed| now.rules.contains(removed))
+    } else {
+        now.policy != intended.policy
+    }
 }
 
 #[cfg(test)]

@@ -46,20 +46,29 @@ pub(crate) fn replica_asked_to_stop() -> io::Result<impl Future<Output = ()>> {
 /// Resolves on SIGHUP, unless the process was started to ignore it, as by `nohup`.
 #[cfg(target_os = "linux")]
 fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
-    // To ask with `sigaction` would need unsafe code. The lowest bit of the mask is that of SIGHUP.
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
-    let is_wanted = ignored.is_some_and(|ignored| ignored & 1 == 0);
-    let hangup = is_wanted
-        .then(|| signal(SignalKind::hangup()))
-        .transpose()?;
+    let hangup = if is_hangup_ignored() == Some(false) {
+        Some(signal(SignalKind::hangup())?)
+    } else {
+        None
+    };
     Ok(async move {
         match hangup {
             Some(mut hangup) => hangup.recv().await.unwrap_or_default(),
             None => std::future::pending().await,
         }
     })
+}
+
+/// Reads whether SIGHUP is ignored from `/proc`, because `sigaction` would need unsafe code.
+#[cfg(target_os = "linux")]
+fn is_hangup_ignored() -> Option<bool> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))?;
+    let ignored = u128::from_str_radix(mask.trim(), 16).ok()?;
+    // The lowest bit of the mask is that of SIGHUP.
+    Some(ignored & 1 == 1)
 }
 
 /// Never resolves. A handler would end a process that `nohup` has started.
@@ -76,6 +85,7 @@ fn stop_on(other: impl Future<Output = ()>) -> io::Result<impl Future<Output = (
             () = first => {}
             () = other => {}
         }
+
         if let Ok(second) = shutdown_signal() {
             tokio::spawn(async {
                 second.await;

@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// If the wait lasts this much longer than the connected callers needed, the message says so.
-const WORTH_TELLING: Duration = Duration::from_secs(1);
+const EXTRA_WAIT_MENTIONED_FROM: Duration = Duration::from_secs(1);
 
 const HINT: &str =
     "the change is made. Wait longer with --timeout, or see the callers with `trimtab status`";
@@ -68,6 +68,7 @@ pub(crate) async fn for_acks(
         }
     };
     let interrupted = asked_to_stop()?;
+
     let report = tokio::select! {
         report = acks => report,
         replaced = replaced => replaced,
@@ -77,6 +78,7 @@ pub(crate) async fn for_acks(
         }
     };
     output.clear_progress();
+
     // A replaced change is not in effect, even if the callers confirmed it.
     check().await?;
     report?.conclude(context)
@@ -97,27 +99,32 @@ pub(crate) async fn collect(
 ) -> Result<AckReport, CliError> {
     let mut acks = admin.acks(services, revision);
     let mut last: Option<AckReport> = None;
-    let (mut last_error, mut until) = (None, deadline(Duration::ZERO));
+    let mut last_error = None;
+    let mut until = deadline(Duration::ZERO);
+
     while let Ok(answer) = timeout_at(until, acks.next()).await {
         match answer {
             Ok(Some(progress)) => {
                 let report = AckReport::new(revision, progress, sent.elapsed(), last.as_ref());
                 step(&report);
+
                 until = until.max(deadline(report.extra_wait()));
                 let is_over = report.progress.complete || Instant::now() >= until;
-                (last, last_error) = (Some(report), None);
+                last = Some(report);
+                last_error = None;
                 if is_over {
                     break;
                 }
             }
             Ok(None) => break,
-            // The change is made, whatever the error is.
+            // The change is already made, so no error ends the wait.
             Err(error) => {
                 last_error = Some(error.to_string());
                 sleep(PAUSE).await;
             }
         }
     }
+
     let elapsed = sent.elapsed();
     match last {
         Some(last) => Ok(AckReport {
@@ -125,11 +132,11 @@ pub(crate) async fn collect(
             last_error,
             ..last
         }),
-        None => Err(never_heard(revision, elapsed, last_error)),
+        None => Err(no_answer(revision, elapsed, last_error)),
     }
 }
 
-fn never_heard(revision: u64, elapsed: Duration, why: Option<String>) -> CliError {
+fn no_answer(revision: u64, elapsed: Duration, why: Option<String>) -> CliError {
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
     let after = format_duration(elapsed);
     let message = format!(
@@ -160,13 +167,13 @@ impl AckReport {
     }
 
     fn elapsed(&self) -> Duration {
-        of_milliseconds(self.elapsed_ms)
+        from_milliseconds(self.elapsed_ms)
     }
 
     /// The time until the connected callers followed. If some of them do not follow, this is the
     /// time until now.
     fn followed(&self) -> Duration {
-        of_milliseconds(self.followed_ms.unwrap_or(self.elapsed_ms))
+        from_milliseconds(self.followed_ms.unwrap_or(self.elapsed_ms))
     }
 
     /// Reports how the wait ended. On success, this is a note. Otherwise it prints the callers that
@@ -178,6 +185,7 @@ impl AckReport {
             output.ended("acks", &self, &self.sentence());
             return Ok(());
         }
+
         if !self.progress.laggards.is_empty() {
             output.note(&laggard_table(&self.progress.laggards));
         }
@@ -198,8 +206,7 @@ impl AckReport {
     /// Like [`AckReport::sentence`], for a wait that ended too early. It must not read like
     /// success.
     fn failure(&self) -> String {
-        let last_error = self.last_error.as_ref();
-        let last_error = last_error.map(|why| format!("; then {why}"));
+        let last_error = self.last_error.as_ref().map(|why| format!("; then {why}"));
         format!(
             "not all callers confirmed revision {} within {}: it is {}{}",
             self.revision,
@@ -219,12 +226,12 @@ impl AckReport {
             format_count(self.progress.confirmed.into()),
             format_count(callers),
             format_duration(self.followed()),
-            self.rest()
+            self.wait_reason()
         )
     }
 
     /// Describes what the command waits or waited for, in addition to the connected callers.
-    fn rest(&self) -> String {
+    fn wait_reason(&self) -> String {
         let waited = self.elapsed().saturating_sub(self.followed());
         if !self.extra_wait().is_zero() {
             let time = format_duration(self.extra_wait());
@@ -232,7 +239,7 @@ impl AckReport {
         } else if self.progress.absent > 0 {
             let absent = format_count(self.progress.absent.into());
             format!("; waiting for {absent} that lost their replica and have not reconnected")
-        } else if waited < WORTH_TELLING {
+        } else if waited < EXTRA_WAIT_MENTIONED_FROM {
             String::new()
         } else if self.progress.complete {
             let waited = format_duration(waited);
@@ -244,8 +251,9 @@ impl AckReport {
 
     /// How much longer than others the callers that poll or cache can need.
     fn extra_wait(&self) -> Duration {
-        let extra = self.progress.extra_wait.as_ref();
-        extra
+        self.progress
+            .extra_wait
+            .as_ref()
             .and_then(trimtab_proto::duration::parse)
             .unwrap_or_default()
     }
@@ -255,7 +263,7 @@ fn milliseconds(duration: Duration) -> f64 {
     duration.as_micros() as f64 / 1_000.0
 }
 
-fn of_milliseconds(milliseconds: f64) -> Duration {
+fn from_milliseconds(milliseconds: f64) -> Duration {
     Duration::from_micros((milliseconds * 1_000.0) as u64)
 }
 
@@ -335,7 +343,7 @@ mod tests {
 
     #[test]
     fn silent_registry_is_not_taken_for_one_without_callers() {
-        let failure = never_heard(8_812, Duration::from_secs(2), Some("no answer".into()));
+        let failure = no_answer(8_812, Duration::from_secs(2), Some("no answer".into()));
         let text = failure.to_text();
         assert!(!text.contains("0 of 0"), "{text}");
         assert!(text.contains("made (revision 8812)"), "{text}");

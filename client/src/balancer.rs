@@ -261,10 +261,12 @@ impl BalancerBuilder {
         Ok(EndpointPicker::new(self.picker_channel()?, &self.options))
     }
 
-    /// As [`connect_picker_lazy`](Self::connect_picker_lazy), but waits for the route.
+    /// As [`connect_picker_lazy`](Self::connect_picker_lazy), but waits up to 20 seconds for the
+    /// route.
     ///
     /// # Errors
-    /// Also those of [`connect`](Self::connect).
+    /// Those of [`connect_picker_lazy`](Self::connect_picker_lazy) and of
+    /// [`connect`](Self::connect).
     pub async fn connect_picker(self) -> Result<EndpointPicker, Error> {
         let channel = self.picker_channel()?;
         self.wait_for_route(&channel).await?;
@@ -335,6 +337,7 @@ impl BalancerBuilder {
                 "no replica of the registry answers, waiting for one"
             );
         }
+
         let known = view_state.wait_for(is_known).await;
         known.map(|state| state.clone()).map_err(|_| Error::Closed)
     }

@@ -113,7 +113,7 @@ pub(crate) struct Call {
     last_failure: Option<LastFailure>,
     /// The endpoint of the last attempt, if that has failed without a response.
     failed_at: Option<Arc<Endpoint>>,
-    /// The last field, so that the attempts end before the last load report.
+    /// This field is dropped last, so that the attempts end before the last load report.
     channel: Arc<ServiceChannel>,
 }
 
@@ -127,15 +127,16 @@ pub(crate) fn call(
     Propagated::add_current_to(&mut head.headers);
     head.headers.entry(USER_AGENT).or_insert(AGENT);
     options.idempotent |= head.extensions.get::<Idempotent>().is_some();
+
     let deadline = head.extensions.get::<Deadline>();
     let span = tracing::debug_span!(
         "call",
         service = &**channel.service(),
         path = head.uri.path()
     );
-    // On the heap, because moving it would cost as much as the pick.
+    // The call is boxed, because moving it would cost as much as the pick.
     let call = Box::new(Call {
-        limit: Limit::of(&head.headers, deadline, options.timeout),
+        limit: Limit::earliest(&head.headers, deadline, options.timeout),
         is_grpc: is_grpc(&head.headers),
         affinity: Affinity::of(&head),
         channel,
@@ -151,6 +152,7 @@ pub(crate) fn call(
         last_failure: None,
         failed_at: None,
     });
+
     call.run().instrument(span)
 }
 
@@ -166,6 +168,7 @@ impl Call {
         self.options.retry.deposit();
         self.channel
             .count_if_unreachable(Some(&self.head), &self.affinity);
+
         let first = match self
             .channel
             .pick_now(None, &[], Some(&self.head), &self.affinity)
@@ -174,26 +177,22 @@ impl Call {
             Err(choice) => Box::pin(self.pick(choice)).await?,
         };
         self.start(first);
+
         loop {
             if self.attempts.is_empty() && self.next_attempt.is_none() {
                 return self.fail();
             }
+
             let deadline = self.limit.map(|limit| limit.end);
             let timer = self.next_attempt.into_iter().chain(deadline).min();
             match self.attempts.next(timer).await {
-                Event::Response(mut in_flight, response) => {
-                    if !(self.options.idempotent && self.options.retry.retries(&response)) {
+                Event::Response(in_flight, response) => {
+                    let is_retriable =
+                        self.options.idempotent && self.options.retry.retries(&response);
+                    if !is_retriable {
                         return Ok(self.commit(in_flight, response));
                     }
-                    let (status, headers) = (response.status(), response.headers());
-                    let (status, outcome) = classify::of_head(status, headers, self.limit);
-                    in_flight.call.status = status;
-                    in_flight.set_outcome(outcome.unwrap_or(Outcome::Failure));
-                    in_flight.call.is_retried = !self.attempts.is_empty();
-                    let endpoint = Arc::clone(in_flight.endpoint());
-                    let response = Box::new((in_flight, response));
-                    self.last_failure = Some(LastFailure::Response(response));
-                    self.schedule_retry(endpoint);
+                    self.response_failed(in_flight, response);
                 }
                 Event::Failure(in_flight, failure) => self.attempt_failed(in_flight, failure),
                 Event::Timer if deadline.is_some_and(|end| end <= Instant::now()) => {
@@ -216,6 +215,7 @@ impl Call {
             wait_for_ready,
             deadline,
         );
+
         picked.await.map_err(|error| match self.limit {
             Some(limit) if limit.end <= Instant::now() => Error::Deadline {
                 waiting_for: format!("waiting for an instance ({error})"),
@@ -228,11 +228,15 @@ impl Call {
     fn start(&mut self, mut in_flight: InFlight) {
         self.started += 1;
         self.is_transparent = false;
+
         match self.send(&mut in_flight) {
             Some(response) => {
                 self.count_retry();
-                let timeout = self.options.retry.attempt_timeout;
-                let timeout = timeout.filter(|_| self.options.idempotent);
+                let timeout = if self.options.idempotent {
+                    self.options.retry.attempt_timeout
+                } else {
+                    None
+                };
                 self.attempts
                     .add(self.started, in_flight, response, timeout);
                 self.next_attempt = self.next_hedge();
@@ -270,6 +274,20 @@ impl Call {
             && self.body.is_available()
     }
 
+    /// Schedules a retry, and keeps the response for the caller in case no later attempt succeeds.
+    fn response_failed(&mut self, mut in_flight: InFlight, response: Response<Incoming>) {
+        let (status, outcome) =
+            classify::response_head(response.status(), response.headers(), self.limit);
+        in_flight.call.status = status;
+        in_flight.set_outcome(outcome.unwrap_or(Outcome::Failure));
+        in_flight.call.is_retried = !self.attempts.is_empty();
+
+        let endpoint = Arc::clone(in_flight.endpoint());
+        self.last_failure = Some(LastFailure::Response(Box::new((in_flight, response))));
+        self.schedule_retry(endpoint);
+    }
+
+    /// Ends an attempt that has no response, and schedules the next one if that is allowed.
     fn attempt_failed(&mut self, in_flight: InFlight, failure: Failure) {
         let endpoint = Arc::clone(in_flight.endpoint());
         self.last_failure = Some(LastFailure::Error(Error::Broken {
@@ -280,6 +298,7 @@ impl Call {
         if let Some(unsent) = failure.unsent {
             self.body.restore(unsent);
         }
+
         in_flight.end(failure.outcome);
         if matches!(
             failure.outcome,
@@ -291,9 +310,12 @@ impl Call {
                 endpoint.call_retried();
             }
         }
+
         if failure.outcome != Outcome::NotSent {
             return self.schedule_retry(endpoint);
         }
+
+        // The endpoint has not processed the request, so this attempt does not count.
         self.tried.push(endpoint);
         self.started -= 1;
         self.not_sent += 1;
@@ -303,6 +325,7 @@ impl Call {
 
     fn schedule_retry(&mut self, endpoint: Arc<Endpoint>) {
         self.tried.push(endpoint);
+
         let delay = match self.started {
             1 => 0,
             _ => rand::rng().random_range(RETRY_DELAY_MS),
@@ -314,9 +337,11 @@ impl Call {
     /// Retries after a failure, or hedges an attempt that has no response yet.
     async fn start_another(&mut self) {
         self.next_attempt = None;
+
         let waiting: Vec<_> = self.attempts.endpoints().cloned().collect();
         let is_hedge = !waiting.is_empty();
         self.tried.extend(waiting.iter().cloned());
+
         let group = self.tried.last().map(|last| Arc::clone(&last.group));
         let choice = group.clone().map(|group| GroupChoice::Retry {
             group,
@@ -328,13 +353,17 @@ impl Call {
             self.pick_retry(choice).await
         };
         let Some(in_flight) = picked else {
-            // Another endpoint may be connected by then.
-            self.next_attempt = self.next_hedge().filter(|_| is_hedge);
+            if is_hedge {
+                // Another endpoint may be connected at the time of the next hedge.
+                self.next_attempt = self.next_hedge();
+            }
             return;
         };
+
         if !self.is_allowed(is_hedge) {
             return in_flight.end(Outcome::NotSent);
         }
+
         if let Some(group) = group.filter(|group| *group != in_flight.endpoint().group) {
             self.channel.metrics().retried_in_other_group(&group);
         }
@@ -408,6 +437,7 @@ impl Call {
                 .loads()
                 .call_refused(rule_group.as_ref());
         }
+
         match self.last_failure.take() {
             Some(LastFailure::Response(response)) => {
                 let (in_flight, response) = *response;
@@ -429,20 +459,33 @@ impl Call {
         response: Response<Incoming>,
     ) -> Response<ResponseBody> {
         self.attempts.supersede(&in_flight);
+
         let (mut head, incoming) = response.into_parts();
         head.extensions.insert(PickInfo {
             group: Arc::clone(&in_flight.endpoint().group),
             instance_id: Arc::clone(&in_flight.endpoint().id),
             revision: in_flight.context().revision,
         });
+
         let is_grpc = is_grpc(&head.headers);
         let is_whole = incoming.is_end_stream();
-        let (status, outcome) = classify::of_head(head.status, &head.headers, self.limit);
-        (in_flight.call.status, in_flight.call.is_retried) = (status, false);
-        let outcome = outcome
+        let (status, head_outcome) =
+            classify::response_head(head.status, &head.headers, self.limit);
+        in_flight.call.status = status;
+        in_flight.call.is_retried = false;
+
+        let outcome = if head_outcome.is_some() {
+            head_outcome
+        } else if self.is_grpc && !is_grpc {
             // The response comes from a server of another protocol.
-            .or((self.is_grpc && !is_grpc).then_some(Outcome::Failure))
-            .or_else(|| is_whole.then(|| classify::of_end(status, None, is_grpc, self.limit).1));
+            Some(Outcome::Failure)
+        } else if is_whole {
+            let (_, outcome) = classify::response_end(status, None, is_grpc, self.limit);
+            Some(outcome)
+        } else {
+            None
+        };
+
         correct_late_status(&mut head.headers, self.limit);
         in_flight.response_started(outcome);
         in_flight.sample_response(&head);

@@ -72,7 +72,8 @@ impl Client {
     /// Returns at once and connects in the background. The registry may be unavailable.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the message names the endpoint that cannot be read.
+    /// [`Error::Invalid`]: there are not 1 to 64 endpoints, or one cannot be read. Also those of
+    /// [`ClientBuilder::build`], because the other settings come from the environment.
     ///
     /// # Panics
     /// Outside a Tokio runtime.
@@ -87,6 +88,8 @@ impl Client {
 
     /// Returns the settings of a [`Balancer`](crate::Balancer), which calls `service` by gRPC. Case
     /// is ignored, as in a host name.
+    ///
+    /// A name has 1 to 63 characters of `[a-z0-9._-]`. It is checked when the balancer is created.
     pub fn service(&self, service: impl Into<String>) -> BalancerBuilder {
         let service = service.into().to_ascii_lowercase();
         BalancerBuilder::new(Arc::clone(&self.inner), service)
@@ -108,7 +111,7 @@ impl Client {
     /// [`start`](RegistrationBuilder::start) when the server listens, and drain it before it stops.
     ///
     /// `group` is the release that the instance runs. `address` is the `host:port` that callers
-    /// connect to.
+    /// connect to, at most 255 bytes. The names of a service and a group have at most 63 bytes.
     pub fn register(
         &self,
         service: impl Into<String>,
@@ -273,7 +276,10 @@ fn release_from_env() -> Result<String, Error> {
 /// The name of the program and its process id.
 fn process_name() -> String {
     let path = std::env::args_os().next().map(PathBuf::from);
-    let program = path.as_ref().and_then(|path| path.file_name()?.to_str());
-    let program = program.filter(|name| name.len() <= PROGRAM_NAME_BYTES_MAX);
-    format!("{}/{}", program.unwrap_or("caller"), std::process::id())
+    let program = path
+        .as_ref()
+        .and_then(|path| path.file_name()?.to_str())
+        .filter(|name| name.len() <= PROGRAM_NAME_BYTES_MAX)
+        .unwrap_or("caller");
+    format!("{program}/{}", std::process::id())
 }

@@ -40,7 +40,7 @@ pub(crate) struct ClientInner {
     streams: Arc<DropGuard>,
 }
 
-/// By service and connection settings.
+/// The channels in use, by service and connection settings.
 type Channels = HashMap<(Arc<str>, Protocol, Option<Proof>), Weak<ServiceChannel>>;
 
 impl ClientInner {
@@ -60,6 +60,7 @@ impl ClientInner {
             let endpoints = replicas.endpoints().map(str::to_owned).collect();
             Arc::new(Cache::new(directory, endpoints))
         });
+
         let subscriptions = Arc::new(SharedSubscriptions::default());
         tokio::spawn(watch_task::run(
             replicas.clone(),
@@ -67,18 +68,21 @@ impl ClientInner {
             Arc::clone(&subscriptions),
             stop.clone(),
         ));
+
         let last_reports = LastReports {
             replicas: replicas.clone(),
             caller: own_release.subscribe(),
             subscriptions: Arc::clone(&subscriptions),
         };
         tokio::spawn(last_reports.run(stop.clone()));
+
         let leases = Arc::new(Leases::default());
         tokio::spawn(keepalive::run(
             replicas.clone(),
             Arc::clone(&leases),
             stop.clone(),
         ));
+
         Self {
             replicas,
             caller,
@@ -132,6 +136,7 @@ impl ClientInner {
             return Ok(channel);
         }
         channels.retain(|_, channel| channel.strong_count() > 0);
+
         let tls = InstanceTls::new(self.credentials.clone(), proof)?;
         let subscription = self.subscriptions.subscribe(&service)?;
         if let Some(cache) = &self.cache {
@@ -143,6 +148,7 @@ impl ClientInner {
                 self.stop.clone(),
             ));
         }
+
         let channel = Arc::new(ServiceChannel::start(
             subscription,
             protocol,

@@ -74,7 +74,9 @@ impl EndpointPicker {
     /// endpoint.
     ///
     /// # Errors
-    /// [`Error::NoInstance`]: no endpoint was connected within that time.
+    /// [`Error::NoInstance`]: no endpoint was connected within that time, or 10,000 calls wait
+    /// already. [`Error::Unauthenticated`]: there is no view yet, because TLS prevents a connection
+    /// to the registry.
     pub async fn pick(&self) -> Result<PickedEndpoint, Error> {
         self.pick_with(&Affinity::default()).await
     }
@@ -83,7 +85,7 @@ impl EndpointPicker {
     /// [`PickedEndpoint::bucket`] with the call, so that the instance can use it for its own calls.
     ///
     /// # Errors
-    /// As [`pick`](Self::pick).
+    /// The errors are those of [`pick`](Self::pick).
     pub async fn pick_for_key(&self, key: &StickyKey) -> Result<PickedEndpoint, Error> {
         let affinity = Affinity {
             bucket: None,
@@ -96,7 +98,7 @@ impl EndpointPicker {
     /// handles.
     ///
     /// # Errors
-    /// As [`pick`](Self::pick).
+    /// The errors are those of [`pick`](Self::pick).
     pub async fn pick_for_bucket(&self, bucket: Bucket) -> Result<PickedEndpoint, Error> {
         let affinity = Affinity {
             bucket: Some(bucket),
@@ -107,6 +109,7 @@ impl EndpointPicker {
 
     async fn pick_with(&self, affinity: &Affinity) -> Result<PickedEndpoint, Error> {
         self.channel.count_if_unreachable(None, affinity);
+
         let deadline = self
             .timeout
             .and_then(|timeout| Instant::now().checked_add(timeout));

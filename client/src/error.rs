@@ -135,8 +135,10 @@ pub enum Error {
 }
 
 fn for_rule(rule: &Option<String>) -> String {
-    let text = rule.as_ref().map(|rule| format!(" for the rule `{rule}`"));
-    text.unwrap_or_default()
+    match rule {
+        Some(rule) => format!(" for the rule `{rule}`"),
+        None => String::new(),
+    }
 }
 
 fn why_none(known: usize, without_free_stream: usize, last_error: &Option<String>) -> String {
@@ -145,9 +147,11 @@ fn why_none(known: usize, without_free_stream: usize, last_error: &Option<String
             "has a free stream: {known} known, {without_free_stream} connected with all streams in use"
         );
     }
-    let last_error = last_error.as_ref();
-    let last_error = last_error.map(|error| format!("; the last error was: {error}"));
-    let last_error = last_error.unwrap_or_default();
+
+    let last_error = match last_error {
+        Some(error) => format!("; the last error was: {error}"),
+        None => String::new(),
+    };
     format!("can be reached: {known} known, none connected{last_error}")
 }
 
@@ -208,6 +212,7 @@ impl Error {
         let message = status.message().to_owned();
         let details = ErrorDetails::of(&status);
         let is_not_ready = details.reason == Some(Reason::NotReady);
+
         match status.code() {
             Code::FailedPrecondition if is_not_ready => {
                 Self::NotReady(Refusal { message, details })
@@ -275,6 +280,7 @@ impl From<Error> for Status {
             Error::Closed => Code::Cancelled,
             Error::Other(status) => status.code(),
         };
+
         let mut status = Status::new(code, error.to_string());
         status.set_source(std::sync::Arc::new(error));
         status

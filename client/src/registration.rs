@@ -128,7 +128,8 @@ impl RegistrationBuilder {
         self
     }
 
-    /// Adds a key and value that callers can read, at most 32 of them.
+    /// Adds a key and value that callers can read. An instance has at most 32 pairs and 4 KiB in
+    /// total. A key has 1 to 64 bytes, and a value at most 512 bytes.
     pub fn metadata(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.instance.metadata.insert(key.into(), value.into());
         self
@@ -214,11 +215,12 @@ impl RegistrationBuilder {
 
     /// Returns a registration that has no lease yet.
     pub(crate) fn prepare(mut self) -> Result<Registration, Error> {
-        let ttl = self.ttl.map(prost_types::Duration::try_from).transpose();
-        self.request.ttl = ttl.map_err(|_| {
-            let given = self.ttl.unwrap_or_default();
-            Error::Invalid(format!("ttl {given:?} must be 3 seconds to 10 minutes").into())
-        })?;
+        if let Some(ttl) = self.ttl {
+            let converted = prost_types::Duration::try_from(ttl).map_err(|_| {
+                Error::invalid(format!("ttl {ttl:?} must be 3 seconds to 10 minutes"))
+            })?;
+            self.request.ttl = Some(converted);
+        }
 
         self.instance.id = self.id.unwrap_or_else(|| self.instance.address.clone());
         let lease = Arc::new(Lease::new(Key {
@@ -271,8 +273,8 @@ impl Registration {
     /// Sets whether the instance takes calls.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered within 5 seconds. The new state is then sent
-    /// with the next registration, if there is another registration.
+    /// [`Error::Unavailable`] or [`Error::UnknownOutcome`]: no replica answered within 5 seconds.
+    /// The new state is then sent with the next registration, if there is another registration.
     pub async fn set_readiness(&self, readiness: Readiness) -> Result<(), Error> {
         let status = match readiness {
             Readiness::Starting => wire::InstanceStatus::Starting,
@@ -287,7 +289,7 @@ impl Registration {
     /// Each call is a write to the registry, so call it only when the reason changes.
     ///
     /// # Errors
-    /// As for [`set_readiness`](Self::set_readiness).
+    /// The errors are those of [`set_readiness`](Self::set_readiness).
     pub async fn set_not_ready(&self, reason: &str) -> Result<(), Error> {
         self.set_status(wire::InstanceStatus::Starting, reason)
             .await
@@ -338,7 +340,8 @@ impl Registration {
         let reason = away.wait_for(Option::is_some).await;
         // Fails only when the sender is dropped, but `self` owns it.
         reason
-            .map_or_else(|_| None, |away| away.clone())
+            .ok()
+            .and_then(|away| away.clone())
             .unwrap_or_default()
     }
 
@@ -358,9 +361,9 @@ impl Registration {
     /// registry. They notice when the server closes their connections.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered. If all replicas refuse connections, it tries
-    /// for a second. Otherwise it tries for `timeout`, but at least 5 seconds. The registry then
-    /// removes the instance after its TTL.
+    /// [`Error::Unavailable`] or [`Error::UnknownOutcome`]: no replica answered. If all replicas
+    /// refuse connections, it tries for a second. Otherwise it tries for `timeout`, but at least 5
+    /// seconds. The registry then removes the instance after its TTL.
     pub async fn drain(self, timeout: Duration) -> Result<Drained, Error> {
         let drained = self.stop_traffic(timeout).await?;
         self.deregister().await?;
@@ -372,10 +375,11 @@ impl Registration {
     /// [`deregister`](Self::deregister) when the last call has ended.
     ///
     /// # Errors
-    /// As [`drain`](Self::drain). It may be called again.
+    /// The errors are those of [`drain`](Self::drain). After an error, it may be called again.
     pub async fn stop_traffic(&self, timeout: Duration) -> Result<Drained, Error> {
         let started = Instant::now();
         self.instance.stop_registering().await;
+
         let status = wire::InstanceStatus::Draining;
         let deadline = timeout.max(DEFAULT_DEADLINE);
         let Some(revision) = self.instance.set_status(status, deadline).await? else {
@@ -385,6 +389,7 @@ impl Registration {
                 laggards: Vec::new(),
             });
         };
+
         let replicas = self.instance.client.replicas();
         let remaining = timeout.saturating_sub(started.elapsed());
         Ok(wait_for_acks(replicas, self.service(), revision, remaining).await)
@@ -394,8 +399,8 @@ impl Registration {
     /// [`drain`](Self::drain) avoids that.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered. The registry then removes the instance after
-    /// its TTL.
+    /// [`Error::Unavailable`] or [`Error::UnknownOutcome`]: no replica answered within 5 seconds.
+    /// The registry then removes the instance after its TTL at the latest.
     pub async fn deregister(self) -> Result<(), Error> {
         self.leave(None).await
     }
@@ -404,7 +409,7 @@ impl Registration {
     /// rollout counts this as a restart. For a signal, `exit_code` is 128 plus its number.
     ///
     /// # Errors
-    /// As [`deregister`](Self::deregister).
+    /// The errors are those of [`deregister`](Self::deregister).
     #[doc(hidden)]
     pub async fn deregister_exited(self, exit_code: u32) -> Result<(), Error> {
         self.leave(Some(exit_code)).await
@@ -418,6 +423,7 @@ impl Registration {
         let Some(lease) = lease else {
             return Ok(());
         };
+
         let request = wire::DeregisterRequest {
             lease: Some(lease),
             exit_code,

@@ -120,6 +120,7 @@ impl ServiceChannel {
             metrics: ServiceMetrics::new(subscription.service()),
             waiting: Semaphore::new(WAITING_CALLS_MAX),
         });
+
         let subscription = Arc::new(subscription);
         let stop = CancellationToken::new();
         let worker = Worker {
@@ -132,6 +133,7 @@ impl ServiceChannel {
             subscription: Arc::clone(&subscription),
         };
         tokio::spawn(worker.run(stop.clone()));
+
         Self {
             shared,
             subscription,
@@ -228,6 +230,7 @@ impl ServiceChannel {
         if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity) {
             return Ok(in_flight);
         }
+
         let waiting = self
             .subscription
             .loads()
@@ -235,6 +238,7 @@ impl ServiceChannel {
         let Ok(_permit) = self.shared.waiting.try_acquire() else {
             return Err(self.shared.no_instance(request));
         };
+
         let mut version = self.shared.version.subscribe();
         let picked = async {
             loop {
@@ -255,6 +259,7 @@ impl ServiceChannel {
                 }
             }
         };
+
         let deadline = if wait_for_ready || self.revision() > 0 {
             deadline
         } else {
@@ -265,6 +270,7 @@ impl ServiceChannel {
             Some(deadline) => timeout_at(deadline, picked).await.ok().flatten(),
             None => picked.await,
         };
+
         let in_flight = picked.ok_or_else(|| self.why_no_endpoint(request))?;
         waiting.found();
         Ok(in_flight)
@@ -320,8 +326,10 @@ impl Shared {
         let picker = self.picker.load();
         let (picker, _) = picker.for_request(request);
         loop {
-            let (now, rng) = (Instant::now(), &mut rand::rng());
+            let now = Instant::now();
+            let rng = &mut rand::rng();
             let (endpoint, pick_context) = pick(picker, choice, tried, affinity, now, rng)?;
+
             let stream = match self.context.protocol {
                 Protocol::Tcp | Protocol::Http1 => None,
                 Protocol::Http2 { .. } => match endpoint.connection.acquire_stream() {
@@ -335,6 +343,7 @@ impl Shared {
                     }
                 },
             };
+
             return Some(InFlight::start(
                 Arc::clone(endpoint),
                 request,
@@ -359,6 +368,7 @@ impl Shared {
         let last_error = &self.context.last_error;
         let picker = self.picker.load();
         let (picker, rule) = picker.for_request(request);
+
         let endpoints = picker.endpoints();
         let stats = endpoints.iter().map(|endpoint| endpoint.stats());
         let is_full = |stats: &&Arc<EndpointStats>| stats.is_connected() && !stats.is_available();
@@ -378,6 +388,7 @@ impl Worker {
     async fn run(mut self, stop: CancellationToken) {
         let mut view_state = self.subscription.view_state();
         view_state.mark_changed();
+
         loop {
             let context = &self.shared.context;
             let due = self.endpoint_set.next_tick();
@@ -391,6 +402,7 @@ impl Worker {
                 () = context.suspicion.notified() => Event::Check,
                 () = sleep_until(due.into()) => Event::Check,
             };
+
             let began = Instant::now();
             match event {
                 Event::View => {
@@ -403,11 +415,15 @@ impl Worker {
                 }
                 Event::Check => self.refresh(),
             }
+
             // The watch stream sets the pace of views.
-            if let Some(pause) = pause_after(began).filter(|_| event != Event::View) {
+            if event != Event::View
+                && let Some(pause) = pause_after(began)
+            {
                 sleep(pause).await;
             }
         }
+
         for endpoint in self.endpoint_set.endpoints() {
             endpoint.connection.close();
         }
@@ -418,6 +434,7 @@ impl Worker {
         let Some(view) = newest.view() else {
             return;
         };
+
         let context = &self.shared.context;
         let open = |address: &Arc<str>, tls_identity: Option<&Arc<str>>| {
             Subchannel::open(address, tls_identity, Arc::clone(context))
@@ -432,6 +449,8 @@ impl Worker {
         self.shared
             .uses_cached_view
             .store(cluster.is_none(), Ordering::Release);
+
+        // The ack promises that no call starts with the former picker, so it waits for its users.
         let replaced = self.swap_picker();
         let since = Instant::now();
         while Arc::strong_count(&replaced) > 1 && since.elapsed() < FORMER_PICKER_TIMEOUT {
@@ -462,7 +481,7 @@ impl Worker {
         let connected = self.shared.context.connected.lock().take();
         let picker = self.endpoint_set.picker(Instant::now(), &mut rand::rng());
         let replaced = self.shared.picker.swap(Arc::new(picker));
-        // Before waiting calls are woken: they wait again while it exists.
+        // This is dropped before waiting calls are woken, because they wait again while it exists.
         drop(connected);
         self.shared.version.send_modify(|version| *version += 1);
         replaced

@@ -28,6 +28,7 @@ use trimtab_proto::v1::Rollout;
 
 use crate::apiserver::events::{Event, REPEAT_AFTER};
 use crate::apiserver::{self, WATCH_SECONDS, describe};
+use crate::argo::action::Action;
 use crate::argo::object::{ArgoRollout, resource};
 use crate::argo::refusals::{Attempt, Refusals};
 use crate::argo::releases::Releases;
@@ -66,6 +67,7 @@ impl Controller {
                 .with_config(controller::Config::default().concurrency(CONCURRENCY))
                 .run(reconcile, |_, never, _| match *never {}, self)
                 .boxed();
+
         while let Some(result) = results.next().await {
             if let Err(controller::Error::QueueError(error)) = result {
                 tracing::warn!(%namespace, "cannot watch the Rollouts of Argo: {}", describe(&error));
@@ -80,43 +82,27 @@ impl Controller {
     /// Returns the time until the next call.
     async fn reconcile(&self, argo: &ArgoRollout) -> Duration {
         let releases = match &*self.sets.borrow() {
-            Ok(snapshot) if *self.is_active.borrow() => Releases::of(argo, &self.source, snapshot),
+            Ok(snapshot) if *self.is_active.borrow() => Releases::new(argo, &self.source, snapshot),
             _ => return BUSY_INTERVAL,
         };
         let releases = match releases {
             Ok(releases) => releases,
             Err(event) => {
-                self.write(argo, Vec::from_iter(event)).await;
+                self.write(argo, event.into_iter().collect()).await;
                 return BUSY_INTERVAL;
             }
         };
         let Some(service) = self.read(&releases).await else {
             return BUSY_INTERVAL;
         };
+
         let Decision { action, mut events } = rules::decide(&releases, &service);
         if let Some(action) = action {
-            let uid = argo.uid().unwrap_or_default();
-            let attempt = Attempt {
-                action: action.to_string(),
-                rollout_version: argo.resource_version(),
-                service_revision: service.status.revision,
-            };
-            if self.refusals.lock().is_due(&uid, &attempt, Instant::now()) {
-                match self.act(argo, &releases, &service, &action).await {
-                    Ok(true) => events.extend(events::after(&action, &releases, &service)),
-                    Ok(false) => {}
-                    Err(error) => {
-                        self.refusals.lock().record(uid, attempt, Instant::now());
-                        events.push(Event::warning(
-                            "Blocked",
-                            format!("Cannot {action} yet: {error}"),
-                        ));
-                    }
-                }
-            }
+            events.extend(self.try_action(argo, &releases, &service, &action).await);
         }
         events.extend(object::warnings(argo));
         self.write(argo, events).await;
+
         if releases.pause.is_none() && service.has_all_calls(&releases.stable.group) {
             IDLE_INTERVAL
         } else {
@@ -124,10 +110,40 @@ impl Controller {
         }
     }
 
+    /// Sends an action, unless it was refused recently. Returns the Event about its result.
+    async fn try_action(
+        &self,
+        argo: &ArgoRollout,
+        releases: &Releases,
+        service: &ServiceState,
+        action: &Action,
+    ) -> Option<Event> {
+        let uid = argo.uid().unwrap_or_default();
+        let attempt = Attempt {
+            action: action.to_string(),
+            rollout_version: argo.resource_version(),
+            service_revision: service.status.revision,
+        };
+        if !self.refusals.lock().is_due(&uid, &attempt, Instant::now()) {
+            return None;
+        }
+
+        match self.act(argo, releases, service, action).await {
+            Ok(true) => events::after(action, releases, service),
+            Ok(false) => None,
+            Err(error) => {
+                self.refusals.lock().record(uid, attempt, Instant::now());
+                let message = format!("Cannot {action} yet: {error}");
+                Some(Event::warning("Blocked", message))
+            }
+        }
+    }
+
     /// `None`: the service is not registered yet, or the registry has no current answer.
     async fn read(&self, releases: &Releases) -> Option<ServiceState> {
         let name = &releases.service;
         let log = |error: &_| tracing::debug!(service = %name, "cannot read the service: {error}");
+
         // This read comes first, because it waits until the replica has all changes.
         let mut list = self
             .admin
@@ -156,6 +172,7 @@ impl Controller {
         if has_moved || list.possibly_stale || status.possibly_stale || is_behind {
             return None;
         }
+
         let mut service = ServiceState {
             status,
             rollouts: list.rollouts,
@@ -175,28 +192,25 @@ impl Controller {
         self.written
             .lock()
             .retain(|_, (_, at)| at.elapsed() < REPEAT_AFTER);
+
         for event in events {
             let key = format!("{}.{}", argo.uid().unwrap_or_default(), event.key);
-            if self
+            let is_written = self
                 .written
                 .lock()
                 .get(&key)
-                .is_some_and(|(message, _)| *message == event.message)
-            {
+                .is_some_and(|(message, _)| *message == event.message);
+            if is_written {
                 continue;
             }
-            match apiserver::events::write(
-                self.client.clone(),
-                argo.object_ref(&resource()),
-                &event,
-            )
-            .await
-            {
-                Ok(_) => drop(
+
+            let object = argo.object_ref(&resource());
+            match apiserver::events::write(self.client.clone(), object, &event).await {
+                Ok(_) => {
                     self.written
                         .lock()
-                        .insert(key, (event.message, Instant::now())),
-                ),
+                        .insert(key, (event.message, Instant::now()));
+                }
                 Err(error) => {
                     tracing::warn!(rollout = %argo.name_any(), "cannot write an Event: {}", describe(&error))
                 }

@@ -60,10 +60,10 @@ pub(crate) struct Inventory {
 
 #[derive(Debug, Default)]
 struct Namespace {
-    /// By name.
+    /// The labelled Pods, by name.
     pods: BTreeMap<String, Summary>,
     services: Vec<Service>,
-    /// Empty: none. `None` until the first list has ended.
+    /// Why the Pods are not known, or an empty text. It is `None` until the first list has ended.
     problem: Option<String>,
 }
 
@@ -88,20 +88,29 @@ impl Inventory {
         else {
             return;
         };
+
         let by_name = |mut summary: Summary| {
-            if let Some(running) = summary.running.as_mut().filter(|_| self.groups_by_template) {
+            if self.groups_by_template
+                && let Some(running) = &mut summary.running
+            {
                 running.group_by_template();
             }
             (summary.pod.name.clone(), summary)
         };
+
         match update {
             Update::Listed(all) => {
                 *pods = all.into_iter().map(by_name).collect();
                 *problem = Some(String::new());
             }
             Update::Changed(summary) => pods.extend([by_name(*summary)]),
-            Update::Deleted(name) => drop(pods.remove(&name)),
-            Update::Failed(why) => (*pods, *problem) = (BTreeMap::new(), Some(why)),
+            Update::Deleted(name) => {
+                pods.remove(&name);
+            }
+            Update::Failed(why) => {
+                pods.clear();
+                *problem = Some(why);
+            }
             Update::Services(all) => *services = all,
         }
     }
@@ -111,14 +120,16 @@ impl Inventory {
     }
 
     fn pods(&self) -> impl Iterator<Item = &Summary> {
-        self.namespaces.values().flat_map(|one| one.pods.values())
+        self.namespaces
+            .values()
+            .flat_map(|namespace| namespace.pods.values())
     }
 
     /// The Nodes that have instances.
     pub(crate) fn nodes(&self) -> BTreeSet<String> {
-        let nodes = self.pods();
-        let nodes = nodes.filter_map(|pod| pod.running.as_ref()?.node.clone());
-        nodes.collect()
+        self.pods()
+            .filter_map(|pod| pod.running.as_ref()?.node.clone())
+            .collect()
     }
 
     /// Why there are no sets. At the start all namespaces must answer, because the oldest Pod
@@ -127,11 +138,16 @@ impl Inventory {
         if let Some((name, _)) = self
             .namespaces
             .iter()
-            .find(|(_, one)| one.problem.is_none())
+            .find(|(_, namespace)| namespace.problem.is_none())
         {
             return Some(format!("the Pods of namespace {name} are not listed yet"));
         }
-        let problems = self.namespaces.values().flat_map(|one| &one.problem);
+
+        // An empty text sorts first, so the minimum is a problem only if all namespaces have one.
+        let problems = self
+            .namespaces
+            .values()
+            .flat_map(|namespace| &namespace.problem);
         problems
             .min()
             .filter(|problem| !problem.is_empty())
@@ -139,17 +155,17 @@ impl Inventory {
     }
 
     pub(crate) fn warnings(&self) -> impl Iterator<Item = (&PodRef, Warning)> {
-        let own = self.pods().flat_map(|summary| {
+        let about_settings = self.pods().flat_map(|summary| {
             summary
                 .warnings
                 .iter()
                 .map(|warning| (&summary.pod, warning.clone()))
         });
-        own.chain(
-            self.namespaces
-                .values()
-                .flat_map(|one| findings::warnings(&one.running(), &one.services)),
-        )
+        let about_routing = self
+            .namespaces
+            .values()
+            .flat_map(|namespace| findings::warnings(&namespace.running(), &namespace.services));
+        about_settings.chain(about_routing)
     }
 
     /// Builds the sets. A set that has not changed since the last call is the same allocation.
@@ -162,14 +178,20 @@ impl Inventory {
         if let Some(problem) = self.problem() {
             return Err(problem);
         }
-        let mut running = Vec::from_iter(self.namespaces.values().flat_map(Namespace::running));
+
+        let mut running: Vec<_> = self
+            .namespaces
+            .values()
+            .flat_map(Namespace::running)
+            .collect();
         let bypasses: HashMap<_, _> = self
             .namespaces
             .values()
-            .flat_map(|one| findings::bypasses(&one.running(), &one.services))
+            .flat_map(|namespace| findings::bypasses(&namespace.running(), &namespace.services))
             .collect();
         // The sort is stable, so Pods of the same second have the same order in each process.
         running.sort_by_key(|(_, running)| running.created);
+
         let mut services = BTreeMap::<&str, Vec<Member>>::new();
         for (pod, running) in running {
             let zone = running.node.as_deref().map_or(Some(""), &zone_of);
@@ -180,12 +202,14 @@ impl Inventory {
                     .metadata
                     .insert(BYPASS_KEY.to_owned(), (*service).to_owned());
             }
+
             services.entry(&running.service).or_default().push(Member {
                 pod: pod.clone(),
                 is_gate_closed: running.is_gate_closed,
                 instance,
             });
         }
+
         let mut sets = BTreeMap::new();
         for (service, members) in services {
             let same = self.sets.get(service).filter(|set| set[..] == members[..]);
@@ -193,10 +217,11 @@ impl Inventory {
             sets.insert(service.to_owned(), set);
         }
         self.sets.clone_from(&sets);
+
         let namespaces = self
             .namespaces
             .iter()
-            .map(|(name, one)| (name.clone(), one.problem.clone().unwrap_or_default()));
+            .map(|(name, namespace)| (name.clone(), namespace.problem.clone().unwrap_or_default()));
         Ok(Snapshot {
             services: sets,
             namespaces: namespaces.collect(),
@@ -221,7 +246,7 @@ mod tests {
     use crate::pod::tests::{pod_with, time};
 
     fn summary(namespace: &str, name: &str, created: i64) -> Summary {
-        Summary::of(&pod_with(json!({ "metadata": {
+        Summary::from_pod(&pod_with(json!({ "metadata": {
             "namespace": namespace, "name": name, "creationTimestamp": time(created),
         } })))
     }

@@ -14,10 +14,10 @@ const REPORT_WITHIN: Duration = Duration::from_secs(600);
 pub(crate) struct Known {
     /// The id of the current cluster, and the first contact with it.
     cluster: Option<(u64, Instant)>,
-    /// By service.
+    /// The routes from the current cluster, by service.
     current: HashMap<String, Stored>,
-    /// From earlier clusters, until it is reported. The current cluster can send a route before
-    /// that: one from its backup, or a guess.
+    /// The routes from earlier clusters, until they are reported. The current cluster can send a
+    /// route before that: one from its backup, or a guess.
     lost: HashMap<String, Stored>,
 }
 
@@ -49,7 +49,11 @@ impl Known {
 
     /// What the current cluster must learn from a lost one.
     pub(crate) fn report(&self, service: &str, now: Instant) -> Option<KnownService> {
-        let stored = self.lost.get(service).filter(|_| self.is_reporting(now))?;
+        if !self.is_reporting(now) {
+            return None;
+        }
+
+        let stored = self.lost.get(service)?;
         let mut message = stored.message.clone();
         message.route.as_mut()?.told_ago = (now - stored.received).try_into().ok();
         Some(message)

@@ -51,8 +51,10 @@ fn start() -> Result<(), Box<dyn Error>> {
     if matches.get_flag(args::MAN) {
         return Ok(clap_mangen::Man::new(Args::command()).render(&mut io::stdout())?);
     }
+
     let args = Args::from_arg_matches(&matches)?;
     logging::start(args.log_format)?;
+
     // One thread can parse a long list of Pods while the other sends heartbeats.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -78,12 +80,14 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
     let mut inventory = Inventory::new(args.namespaces.clone());
     inventory.groups_by_template = args.argo_rollouts;
     let (sets, newest_sets) = watch::channel(Err(inventory.problem().unwrap_or_default()));
+
     let mut tasks = JoinSet::new();
     let [warnings, gates, refusals] = std::array::from_fn(|_| {
         let (sender, wanted) = watch::channel(Default::default());
         tasks.spawn(apiserver::writes::write_each(client.clone(), wanted));
         sender
     });
+
     if args.argo_rollouts {
         let controller = Arc::new(argo::Controller {
             client: client.clone(),
@@ -98,6 +102,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
             tasks.spawn(Arc::clone(&controller).run(namespace));
         }
     }
+
     tasks.spawn(apiserver::watch::follow(client, inventory, sets, warnings));
     let probe = probe::serve(args.ready_address, Arc::clone(&registry.accepted));
     tasks.spawn(registry.sync(newest_sets, gates, refusals));

@@ -26,7 +26,8 @@ const UID_CHARACTERS: usize = 8;
 
 const ROLLOUT_LABEL: &str = "rollouts-pod-template-hash";
 
-/// Of a Rollout, of a Deployment, and of a StatefulSet or DaemonSet.
+/// The labels with the hash of the template: that of a Rollout, that of a Deployment, and that of a
+/// StatefulSet or DaemonSet.
 const TEMPLATE_LABELS: [&str; 3] = [
     ROLLOUT_LABEL,
     "pod-template-hash",
@@ -71,7 +72,7 @@ pub(crate) struct Running {
     /// The Pod has the gate [`GATE`], and it is not open.
     pub(crate) is_gate_closed: bool,
     health: Health,
-    /// Without zone and status.
+    /// The instance without its zone and status, which can change without an update of the Pod.
     instance: SourceInstance,
 }
 
@@ -82,34 +83,28 @@ impl fmt::Display for PodRef {
 }
 
 impl Summary {
-    pub(crate) fn of(pod: &Pod) -> Self {
+    pub(crate) fn from_pod(pod: &Pod) -> Self {
         let reference = PodRef {
             namespace: pod.namespace().unwrap_or_default(),
             name: pod.name_any(),
             uid: pod.uid().unwrap_or_default(),
         };
-        let (running, warnings) = match Settings::of(pod) {
+
+        let is_job = pod
+            .owner_references()
+            .iter()
+            .any(|owner| owner.kind == "Job");
+        let (running, warnings) = match Settings::from_pod(pod) {
             _ if health::has_ended(pod) => (None, Vec::new()),
-            _ if pod
-                .owner_references()
-                .iter()
-                .any(|owner| owner.kind == "Job") =>
-            {
-                let message = "Not registered: the Pod of a Job serves no calls. Remove its label trimtab/service".to_owned();
-                (
-                    None,
-                    vec![Warning {
-                        reason: "OwnedByJob",
-                        message,
-                    }],
-                )
-            }
-            Ok(settings) => (Running::of(pod, &reference, settings), advice(pod)),
+            _ if is_job => (None, vec![owned_by_job()]),
+            Ok(settings) => (Running::from_pod(pod, &reference, settings), advice(pod)),
             Err(warning) => (
-                Settings::unknown(pod).and_then(|settings| Running::of(pod, &reference, settings)),
+                Settings::unknown(pod)
+                    .and_then(|settings| Running::from_pod(pod, &reference, settings)),
                 vec![warning],
             ),
         };
+
         Self {
             pod: reference,
             warnings,
@@ -119,17 +114,20 @@ impl Summary {
 }
 
 impl Running {
-    fn of(pod: &Pod, reference: &PodRef, mut settings: Settings) -> Option<Self> {
+    /// Returns `None` if the Pod has no valid address.
+    fn from_pod(pod: &Pod, reference: &PodRef, mut settings: Settings) -> Option<Self> {
         let ip: IpAddr = pod.status.pod_ip.parse().ok()?;
+
         let template = TEMPLATE_LABELS
             .iter()
             .find_map(|label| pod.labels().get(*label))
             .cloned();
         for (key, value) in [(TEMPLATE_KEY, template), (PROBLEM_KEY, problem(pod))] {
-            settings
-                .metadata
-                .extend(value.map(|value| (key.to_owned(), value)));
+            if let Some(value) = value {
+                settings.metadata.insert(key.to_owned(), value);
+            }
         }
+
         let instance = Instance {
             id: instance_id(reference),
             group: settings.group,
@@ -146,7 +144,7 @@ impl Running {
             port: settings.port,
             port_name: settings::port_name(pod, settings.port),
             is_gate_closed: health::has_gate(pod) && !health::is_true(pod, GATE),
-            health: Health::of(pod),
+            health: Health::from_pod(pod),
             instance: SourceInstance {
                 instance: Some(instance),
                 namespace: reference.namespace.clone(),
@@ -213,13 +211,18 @@ fn problem(pod: &Pod) -> Option<String> {
             && reason.len() <= 32
             && reason.bytes().all(|byte| byte.is_ascii_alphanumeric())
     };
+
     pod.status.container_statuses.iter().find_map(|status| {
         let reasons = [
             &status.state.waiting.reason,
             &status.state.terminated.reason,
             &status.last_state.terminated.reason,
         ];
-        let mut reasons = Vec::from_iter(reasons.into_iter().map(String::as_str).filter(is_news));
+        let mut reasons: Vec<&str> = reasons
+            .into_iter()
+            .map(String::as_str)
+            .filter(is_news)
+            .collect();
         reasons.dedup();
         (!reasons.is_empty()).then(|| reasons.join(" after "))
     })
@@ -250,6 +253,7 @@ fn instance_id(pod: &PodRef) -> String {
 fn workload(pod: &Pod) -> Option<String> {
     let mut owners = pod.owner_references().iter();
     let owner = owners.find(|owner| owner.controller == Some(true))?;
+
     let parents = [
         ("rollout", ROLLOUT_LABEL),
         ("deployment", "pod-template-hash"),
@@ -262,10 +266,20 @@ fn workload(pod: &Pod) -> Option<String> {
         Some(parent) if owner.kind == "ReplicaSet" => parent,
         _ => (owner.kind.to_ascii_lowercase(), owner.name.as_str()),
     };
+
     // The apiserver accepts any text here, and operators copy it into a shell.
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-".contains(&byte);
     let is_valid = name.len() <= NAME_BYTES_MAX && name.bytes().all(is_plain);
     (is_valid && settings::is_name(&kind)).then(|| format!("{kind}/{name}"))
+}
+
+fn owned_by_job() -> Warning {
+    Warning {
+        reason: "OwnedByJob",
+        message: "Not registered: the Pod of a Job serves no calls. Remove its label \
+                  trimtab/service"
+            .to_owned(),
+    }
 }
 
 /// What the Pod lacks for a rolling update without failed calls.
@@ -280,6 +294,7 @@ fn advice(pod: &Pod) -> Vec<Warning> {
             ),
         });
     }
+
     let has_pre_stop = |container: &Container| container.lifecycle.pre_stop.is_some();
     if !pod.spec.containers.iter().any(has_pre_stop) {
         warnings.push(Warning {
@@ -289,6 +304,7 @@ fn advice(pod: &Pod) -> Vec<Warning> {
                 .to_owned(),
         });
     }
+
     warnings
 }
 

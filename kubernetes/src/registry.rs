@@ -107,6 +107,7 @@ impl Registry {
                 Ok((stream, connection)) => {
                     logged = None;
                     self.accepted.notify_one();
+
                     let reason = self.exchange(stream, &mut sets, &writes).await;
                     tracing::warn!("the stream to the registry ended: {reason}");
                     self.is_active.send_replace(false);
@@ -123,6 +124,7 @@ impl Registry {
                     }
                 }
             }
+
             sleep_until((started + OPEN_INTERVAL).into()).await;
         }
     }
@@ -150,6 +152,7 @@ impl Registry {
                     Err(UnexpectedResponse) => return "a response fits no request".to_owned(),
                 }
             }
+
             {
                 let sets = sets.borrow_and_update();
                 for request in stream.session.requests(&sets, &self.known, now) {
@@ -157,6 +160,7 @@ impl Registry {
                 }
                 writes.keep_services_of(&sets);
             }
+
             let heartbeat = stream.session.heartbeat_due().unwrap_or(now);
             tokio::select! {
                 // After a pause of this process, the responses that wait are out of date.
@@ -261,7 +265,7 @@ fn set(wanted: &watch::Sender<Wanted>, service: &str, writes: impl Iterator<Item
 
 /// In a Pod, this is the name of the Pod.
 fn host_name() -> String {
-    let name = std::env::var("HOSTNAME");
-    let name = name.or_else(|_| std::fs::read_to_string("/proc/sys/kernel/hostname"));
+    let name =
+        std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/proc/sys/kernel/hostname"));
     name.map_or_else(|_| "unknown".to_owned(), |name| name.trim().to_owned())
 }

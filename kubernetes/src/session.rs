@@ -66,7 +66,7 @@ pub(crate) enum Outcome {
         service: String,
         /// The Pods whose gates may open.
         gates: Vec<PodRef>,
-        /// With the reason of the registry.
+        /// The Pods that the registry has refused, each with its reason.
         refused: Vec<(PodRef, String)>,
     },
 }
@@ -84,8 +84,12 @@ impl Session {
 
     /// Returns the requests that are due, and counts them as sent.
     pub(crate) fn requests(&mut self, sets: &Sets, known: &Known, now: Instant) -> Vec<Request> {
-        let mut requests = Vec::from_iter(self.next_heartbeat(sets, now));
-        if let (Ok(Snapshot { services: sets, .. }), true) = (sets, self.state.active) {
+        let mut requests = Vec::new();
+        requests.extend(self.next_heartbeat(sets, now));
+
+        if self.state.active
+            && let Ok(Snapshot { services: sets, .. }) = sets
+        {
             self.sets.retain(|service, _| sets.contains_key(service));
             for (service, set) in self.due_sets(sets, now) {
                 requests.push(self.send_set(service, set, known, now));
@@ -107,18 +111,20 @@ impl Session {
                 .map(|(name, problem)| (name.clone(), shortened(problem).to_owned()))
                 .collect(),
         };
+
         // The heartbeat before a set says which instances it may remove.
-        if self
+        let has_changed = self
             .heartbeat
             .as_ref()
-            .is_none_or(|(last, _)| *last != heartbeat)
-        {
+            .is_none_or(|(last, _)| *last != heartbeat);
+        if has_changed {
             // An equal set may now remove the instances of a namespace that can be read again.
             self.sets.clear();
             self.services = None;
         } else if self.heartbeat_due().is_some_and(|due| now < due) {
             return None;
         }
+
         self.heartbeat = Some((heartbeat.clone(), now));
         self.in_flight.push_back(InFlight::State);
         Some(Request::Heartbeat(heartbeat))
@@ -139,6 +145,7 @@ impl Session {
                 due.push(((is_same, repeat_at), (service, set)));
             }
         }
+
         due.sort_by_key(|(rank, _)| *rank);
         due.truncate(IN_FLIGHT_MAX.saturating_sub(self.in_flight.len()));
         due.into_iter().map(|(_, set)| set).collect()
@@ -159,6 +166,7 @@ impl Session {
             service: service.to_owned(),
             set: Arc::clone(set),
         });
+
         Request::Instances(ServiceInstances {
             service: service.to_owned(),
             instances: set.iter().map(|member| member.instance.clone()).collect(),
@@ -173,6 +181,7 @@ impl Session {
         if is_same || self.sets.len() < sets.len() || self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
+
         let services: Vec<String> = sets.keys().cloned().collect();
         self.services = Some(Sent {
             value: services.clone(),
@@ -192,6 +201,7 @@ impl Session {
             known.store(message, now);
             return Ok(Outcome::Nothing);
         }
+
         match (self.in_flight.pop_front(), response) {
             (Some(InFlight::State), Response::State(state)) => {
                 known.set_cluster(state.cluster_id, now);
@@ -210,6 +220,7 @@ impl Session {
         if state == self.state {
             return Outcome::Nothing;
         }
+
         // Another process may send other sets meanwhile.
         self.sets.clear();
         self.services = None;
@@ -226,29 +237,40 @@ impl Session {
     ) -> Outcome {
         let service = result.service;
         let is_accepted = result.refused.len() < set.len();
-        let reasons = result.refused.into_iter();
-        let mut reasons: HashMap<_, _> = reasons.map(|one| (one.instance_id, one.reason)).collect();
-        let (mut gates, mut refused) = (Vec::new(), Vec::new());
+        let mut reasons: HashMap<_, _> = result
+            .refused
+            .into_iter()
+            .map(|refusal| (refusal.instance_id, refusal.reason))
+            .collect();
+
+        let mut gates = Vec::new();
+        let mut refused = Vec::new();
         for member in set.iter() {
             let Some(instance) = &member.instance.instance else {
                 continue;
             };
             if let Some(reason) = reasons.remove(&instance.id) {
-                // Such a Pod waits for its zone, or has an Event about its settings.
-                refused.extend(
-                    (!member.instance.keep_attributes).then(|| (member.pod.clone(), reason)),
-                );
+                // A Pod with `keep_attributes` waits for its zone, or already has an Event about
+                // its settings.
+                if !member.instance.keep_attributes {
+                    refused.push((member.pod.clone(), reason));
+                }
             } else if member.is_gate_closed && instance.status() == InstanceStatus::Ready {
-                // Not before READY is committed: an open gate lets Kubernetes stop an old Pod.
+                // The gate waits until READY is committed, because an open gate lets Kubernetes
+                // stop an old Pod.
                 gates.push(member.pod.clone());
             }
         }
+
         if is_accepted {
             known.reported(&service);
         }
-        if let Some(sent) = self.sets.get_mut(&service).filter(|_| !refused.is_empty()) {
+        if !refused.is_empty()
+            && let Some(sent) = self.sets.get_mut(&service)
+        {
             sent.repeat_at = now + REPEAT_REFUSED;
         }
+
         Outcome::Committed {
             service,
             gates,

@@ -12,6 +12,7 @@ pub fn head(view: &View) -> u64 {
     if view.instances.is_empty() {
         return checksum(&view.encode_to_vec());
     }
+
     let head = View {
         service: view.service.clone(),
         revision: view.revision,
@@ -33,8 +34,9 @@ pub fn instance(instance: &Instance) -> u64 {
 
 /// Digest of a complete view, as [`crate::view::decode`] returns it.
 pub fn view(view: &View) -> u64 {
-    let instances = view.instances.iter();
-    instances.fold(head(view), |sum, listed| sum.wrapping_add(instance(listed)))
+    view.instances
+        .iter()
+        .fold(head(view), |sum, listed| sum.wrapping_add(instance(listed)))
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ fn name(value: &str, unspecified: &str) -> String {
     if value == unspecified {
         return "unknown".to_owned();
     }
+
     let prefix = unspecified.trim_end_matches("UNSPECIFIED");
     let name = value.strip_prefix(prefix).unwrap_or(value);
     name.to_ascii_lowercase().replace('_', "-")

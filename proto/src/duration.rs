@@ -6,8 +6,8 @@ const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// Converts a received duration. `None` if it is negative.
 ///
-/// Not `Duration::try_from`: that of prost-types 0.14 overflows on the way to
-/// its error, where overflow is checked.
+/// This does not use `Duration::try_from`. In prost-types 0.14, that overflows while it builds its
+/// error, and so panics in builds that check for overflow.
 pub fn parse(wire: &prost_types::Duration) -> Option<Duration> {
     let nanos = i128::from(wire.seconds) * NANOS_PER_SECOND + i128::from(wire.nanos);
     let seconds = u64::try_from(nanos.div_euclid(NANOS_PER_SECOND)).ok()?;

@@ -91,6 +91,7 @@ impl ErrorDetails {
         let Some(mut info) = info.filter(|info| info.domain == DOMAIN) else {
             return Self::default();
         };
+
         let overrides = info.metadata.remove(OVERRIDES).unwrap_or_default();
         Self {
             reason: Reason::ALL
@@ -107,11 +108,15 @@ impl ErrorDetails {
         let Some(reason) = self.reason else {
             return Status::new(code, message);
         };
+
         let mut metadata = HashMap::new();
-        metadata.extend(self.field.map(|field| (FIELD.to_owned(), field)));
+        if let Some(field) = self.field {
+            metadata.insert(FIELD.to_owned(), field);
+        }
         if !self.overrides.is_empty() {
             metadata.insert(OVERRIDES.to_owned(), self.overrides.join(","));
         }
+
         let details = tonic_types::ErrorDetails::with_error_info(reason.name(), DOMAIN, metadata);
         let status = Status::with_error_details(code, message, details);
 

@@ -53,12 +53,12 @@ impl Latencies {
     /// # Errors
     /// More than [`BUCKETS`] counts.
     pub fn from_counts(counts: &[u32]) -> Result<Self, TooManyBuckets> {
-        let mut all = [0; BUCKETS];
-        match all.get_mut(..counts.len()) {
+        let mut padded = [0; BUCKETS];
+        match padded.get_mut(..counts.len()) {
             Some(first) => first.copy_from_slice(counts),
             None => return Err(TooManyBuckets(counts.len())),
         }
-        Ok(Self(all))
+        Ok(Self(padded))
     }
 
     /// The counts for a report, without trailing zeros.
@@ -103,6 +103,7 @@ impl Latencies {
         if calls == 0 {
             return None;
         }
+
         let rank = share.clamp(0.0, 1.0) * calls as f64;
         let mut below = 0.0;
         for (at, count) in self.0.iter().enumerate() {

@@ -20,14 +20,16 @@ pub fn parse(value: &str) -> Option<(Option<u16>, &str)> {
     let (port, path) = value.split_at(value.find('/')?);
     let port = match port {
         "" => None,
-        port => Some(
-            port.strip_prefix(':')
-                .filter(|digits| digits.len() <= 5)?
-                .parse()
-                .ok()
-                .filter(|port| *port > 0)?,
-        ),
+        port => Some(parse_port(port)?),
     };
+
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/._~-".contains(&byte);
     (path.len() <= 200 && path.bytes().all(is_allowed)).then_some((port, path))
+}
+
+/// Parses `:PORT`. `None` if the port is 0, or has more than five digits.
+fn parse_port(text: &str) -> Option<u16> {
+    let digits = text.strip_prefix(':')?;
+    let port: u16 = digits.parse().ok()?;
+    (digits.len() <= 5 && port > 0).then_some(port)
 }

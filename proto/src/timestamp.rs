@@ -9,13 +9,19 @@ const RANGE: Duration = Duration::from_secs(253_402_300_800);
 
 /// Converts a received time. `None` if it is before 1970 or after the year 9999.
 pub fn parse(wire: &prost_types::Timestamp) -> Option<SystemTime> {
-    let (seconds, nanos) = (wire.seconds, wire.nanos);
-    after_epoch(duration::parse(&prost_types::Duration { seconds, nanos })?)
+    let since_epoch = prost_types::Duration {
+        seconds: wire.seconds,
+        nanos: wire.nanos,
+    };
+    after_epoch(duration::parse(&since_epoch)?)
 }
 
 /// Converts seconds since 1970. `None` for 0, which means "no time", and after the year 9999.
 pub fn from_seconds(seconds: u64) -> Option<SystemTime> {
-    after_epoch(Duration::from_secs(seconds)).filter(|_| seconds != 0)
+    if seconds == 0 {
+        return None;
+    }
+    after_epoch(Duration::from_secs(seconds))
 }
 
 fn after_epoch(elapsed: Duration) -> Option<SystemTime> {

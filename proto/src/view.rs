@@ -68,9 +68,11 @@ pub fn decode(update: &ViewUpdate) -> Result<View, InvalidView> {
         service: update.service.clone(),
         reason,
     };
+
     if checksum(&update.view) != update.checksum {
         return Err(invalid("its checksum is wrong".to_owned()));
     }
+
     let mut view = View::decode(update.view.clone())
         .map_err(|error| invalid(format!("it cannot be decoded: {error}")))?;
     if view.service != update.service || view.revision != update.revision {
@@ -79,6 +81,7 @@ pub fn decode(update: &ViewUpdate) -> Result<View, InvalidView> {
             view.revision, view.service, update.revision
         )));
     }
+
     copy_shared_metadata(&mut view).map_err(invalid)?;
     Ok(view)
 }
@@ -91,6 +94,7 @@ fn share_metadata(view: &mut View) {
             pairs.entry(pair).or_default().push(index);
         }
     }
+
     for ((key, value), instance_indexes) in pairs {
         if let [only] = instance_indexes[..] {
             view.instances[only as usize].metadata.insert(key, value);
@@ -114,10 +118,13 @@ fn copy_shared_metadata(view: &mut View) -> Result<(), String> {
                     "its metadata has more than {COPIED_BYTES_MAX} bytes"
                 ));
             }
+
             let Some(instance) = view.instances.get_mut(index as usize) else {
                 return Err(format!("it has metadata for the missing instance {index}"));
             };
-            (instance.metadata).insert(shared.key.clone(), shared.value.clone());
+            instance
+                .metadata
+                .insert(shared.key.clone(), shared.value.clone());
         }
     }
     Ok(())

@@ -54,7 +54,7 @@ const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 /// can fill megabytes.
 const TAIL_BYTES: u64 = 16 << 20;
 
-/// Clones write to the same file. The default writes nothing.
+/// The handle of the audit file. Clones write to the same file. The default writes nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Audit(Option<Arc<Inner>>);
 
@@ -128,6 +128,7 @@ impl Audit {
             waits_since: Mutex::default(),
             problem: Mutex::default(),
         });
+
         let mut writer = Writer {
             shared: Arc::clone(&shared),
             cluster: 0,
@@ -139,6 +140,7 @@ impl Audit {
         thread::Builder::new()
             .name("trimtab-audit".to_owned())
             .spawn(move || failures.restart_at_panic("audit", || writer.run(&entries)))?;
+
         Ok(Audit(Some(Arc::new(Inner {
             queue,
             shared,
@@ -168,7 +170,7 @@ impl Audit {
 
     /// Writes the changes that it has not written yet.
     pub(crate) fn applied(&self, registry: &Registry, events: &[Event]) {
-        self.changes(registry, || {
+        self.queue_new_changes(registry, || {
             let changes = events.iter().filter_map(|event| match event {
                 Event::RouteChanged(change) => Some(Entry::Route(Arc::clone(change))),
                 Event::ClusterChanged(change) => Some(Entry::Change(Arc::clone(change))),
@@ -182,7 +184,7 @@ impl Audit {
     /// Writes the changes of a snapshot that it has not written yet. A snapshot has no changes of
     /// instances.
     pub(crate) fn restored(&self, registry: &Registry) {
-        self.changes(registry, || {
+        self.queue_new_changes(registry, || {
             let services = registry.services().flat_map(|service| {
                 let changes = service.history().chain(service.other_changes());
                 changes.cloned().map(Entry::Route)
@@ -194,16 +196,20 @@ impl Audit {
         });
     }
 
-    fn changes(&self, registry: &Registry, changes: impl FnOnce() -> Vec<Entry>) {
+    /// Queues those of `changes` that are newer than the last queued revision.
+    fn queue_new_changes(&self, registry: &Registry, changes: impl FnOnce() -> Vec<Entry>) {
         let Some(inner) = &self.0 else { return };
+
         let applied = registry.applied().revision();
         let mut written = inner.written.lock();
         let before = written.unwrap_or(applied);
         *written = Some(applied.max(before));
-        let new = changes()
-            .into_iter()
-            .filter(|entry| entry.revision() > before);
-        new.for_each(|entry| inner.send(entry));
+
+        for entry in changes() {
+            if entry.revision() > before {
+                inner.send(entry);
+            }
+        }
     }
 
     /// Writes a request, at most once a minute for each client.
@@ -219,7 +225,8 @@ impl Audit {
         let waited = shared.waits_since.lock().map(|since| since.elapsed());
         match waited.filter(|waited| *waited >= BLOCKED_AFTER) {
             Some(waited) => {
-                let (path, seconds) = (shared.path.display(), waited.as_secs());
+                let path = shared.path.display();
+                let seconds = waited.as_secs();
                 Some(format!("{path}: it has been blocked for {seconds} s"))
             }
             None => shared.problem.lock().clone(),
@@ -228,8 +235,7 @@ impl Audit {
 
     /// The number of lines that were dropped since the start.
     pub(crate) fn dropped_lines(&self) -> u64 {
-        let inner = self.0.as_ref();
-        inner.map_or(0, |inner| {
+        self.0.as_ref().map_or(0, |inner| {
             inner.shared.dropped_total.load(Ordering::Relaxed)
         })
     }
@@ -237,11 +243,13 @@ impl Audit {
 
 impl Inner {
     fn send(&self, entry: Entry) {
-        let (lines, queued) = (entry.lines(), &self.shared.queued);
+        let lines = entry.lines();
+        let queued = &self.shared.queued;
         if lines > 0 && queued.load(Ordering::Relaxed) + lines > QUEUE_MAX {
             self.shared.drop_lines(lines);
             return;
         }
+
         queued.fetch_add(lines, Ordering::Relaxed);
         // Fails only if the thread has ended, with the process.
         let _ = self.queue.send(entry);
@@ -283,6 +291,7 @@ impl Writer {
             let next = entries.recv_timeout(INTERVAL);
             let is_over = matches!(next, Err(RecvTimeoutError::Disconnected));
             let now = Instant::now();
+
             for entry in next.into_iter().chain(entries.try_iter()) {
                 let lines = entry.lines();
                 self.add(entry, now);
@@ -291,9 +300,11 @@ impl Writer {
                     break;
                 }
             }
+
             for (request, count) in self.requests.due(now) {
                 self.push(Line::request(&request, count));
             }
+
             self.write(now);
             if is_over {
                 return;
@@ -338,6 +349,7 @@ impl Writer {
             self.shared.drop_lines(1);
             return;
         }
+
         line.dropped = self.shared.dropped.swap(0, Ordering::Relaxed);
         // Cannot fail: the line has only texts and numbers, and a `Vec` grows.
         let _ = serde_json::to_writer(&mut self.unwritten, &line);
@@ -349,6 +361,7 @@ impl Writer {
         if self.unwritten.is_empty() || self.failed_at.is_some_and(waits) {
             return;
         }
+
         let path = &self.shared.path;
         let problem = match self.shared.with_file(|path| append(path, &self.unwritten)) {
             Ok(()) => {
@@ -358,6 +371,7 @@ impl Writer {
             Err(error) => Some(format!("{}: {error}", path.display())),
         };
         self.failed_at = problem.as_ref().map(|_| now);
+
         let mut before = self.shared.problem.lock();
         if let (None, Some(problem)) = (&*before, &problem) {
             tracing::warn!(problem, "cannot write the audit file; changes continue");
@@ -379,9 +393,11 @@ fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
         // Otherwise a named pipe without a reader blocks forever, and no alarm says so.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
     }
+
     let mut file = options.open(path)?;
     #[cfg(unix)]
     fcntl_setfl(&file, OFlags::APPEND)?;
+
     let length = file.metadata()?.len();
     file.write_all(bytes).inspect_err(|_| {
         // Fails only if the file was replaced by something else.
@@ -396,6 +412,7 @@ fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
         cluster: String,
         revision: u64,
     }
+
     // To open a named pipe would block.
     let length = fs::metadata(path).ok().filter(Metadata::is_file)?.len();
     let mut file = File::open(path).ok()?;
@@ -403,6 +420,7 @@ fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
         .ok()?;
     let mut tail = Vec::new();
     file.read_to_end(&mut tail).ok()?;
+
     let lines = tail.split(|byte| *byte == b'\n').rev();
     let mut written = lines.filter_map(|line| serde_json::from_slice::<Written>(line).ok());
     let newest = written.find(|line| line.cluster == format!("{cluster:016x}"))?;

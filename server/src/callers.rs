@@ -41,7 +41,7 @@ pub mod wait_after_loss;
 /// Responses, counted by outcome. Clones share the counters.
 pub(crate) type ResponseCounts = Family<[(&'static str, &'static str); 1], Counter>;
 
-/// The handle of this part.
+/// The state about callers that the tasks and the APIs of a replica share.
 #[derive(Debug)]
 pub(crate) struct Callers {
     pub(crate) views: Arc<Views>,
@@ -96,21 +96,21 @@ impl Callers {
         } else {
             LostCallers::new(cluster.id)
         };
-        let (started, peers, connected) = (cluster.started, &cluster.peers, &stores.connected);
-        let poller = Poller::new(
+
+        let poller = Arc::new(Poller::new(
             cluster.raft.status(),
-            started,
+            cluster.started,
             lost,
-            Arc::clone(connected),
-            peers.clone(),
-        );
-        let poller = Arc::new(poller);
+            Arc::clone(&stores.connected),
+            cluster.peers.clone(),
+        ));
         let acks = AckCollector::new(
-            started,
-            Arc::clone(connected),
+            cluster.started,
+            Arc::clone(&stores.connected),
             Arc::clone(&poller),
-            peers.clone(),
+            cluster.peers.clone(),
         );
+
         let callers = Arc::new(Callers {
             views: stores.views,
             connected: stores.connected,
@@ -123,28 +123,41 @@ impl Callers {
             hosts: HostsCache::default(),
             cluster: Arc::clone(cluster),
         });
+        callers.start_tasks(tasks, tls, data_dir);
+        callers
+    }
+
+    fn start_tasks(
+        self: &Arc<Self>,
+        tasks: &Supervisor,
+        tls: Option<&TlsSettings>,
+        data_dir: PathBuf,
+    ) {
         tasks.restarting(
             "views",
-            &callers.views,
+            &self.views,
             |views| async move { views.run().await },
         );
-        let settles_at = cluster.settles_at;
-        tasks.restarting("lost-callers", &callers.poller, move |poller| {
+
+        let settles_at = self.cluster.settles_at;
+        tasks.restarting("lost-callers", &self.poller, move |poller| {
             poller.run(settles_at)
         });
         tasks.self_stopping(
             "callers-file",
-            callers_file::keep_current(Arc::clone(&callers), data_dir),
+            callers_file::keep_current(Arc::clone(self), data_dir),
         );
-        let (health, stop) = (cluster.raft.health(), cluster.stop.clone());
-        let revoked = tls.map(|tls| tls.credentials.revoked());
-        let connected = Arc::clone(&callers.connected);
+
+        let started = self.cluster.started;
+        let connected = Arc::clone(&self.connected);
         let on_change = move || connected.expect_search(started.elapsed());
+        let health = self.cluster.raft.health();
+        let revoked = tls.map(|tls| tls.credentials.revoked());
+        let stop = self.cluster.stop.clone();
         tasks.self_stopping(
             "watch-streams",
-            Arc::clone(&callers.server_state).run(health, revoked, stop, on_change),
+            Arc::clone(&self.server_state).run(health, revoked, stop, on_change),
         );
-        callers
     }
 
     /// The release whose instances run on this host, if no others do. It may be a few seconds old.

@@ -76,8 +76,9 @@ impl Cluster {
                  again"
             );
         }
+
         let cluster = Arc::new(Cluster {
-            id: peers.own().id,
+            id: peers.local().id,
             raft,
             peers,
             disk,
@@ -89,6 +90,7 @@ impl Cluster {
             quota: Quota::default(),
             saves: Arc::new(Semaphore::new(save_snapshot::SAVES_MAX)),
         });
+
         tasks.restarting("heartbeats", &cluster.peers, Peers::send_heartbeats);
         tasks.restarting("health", &cluster.raft, Handle::check_health);
         tasks.restarting("removal-check", &cluster, removed_member::find_out);
@@ -97,6 +99,7 @@ impl Cluster {
             let raise = |_| version::raise(&cluster.raft, &cluster.peers);
             cluster.raft.while_leading(raise).await;
         });
+
         cluster
     }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -80,7 +80,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Entries applied between two snapshots.
     pub snapshot_every: u64,
-    /// In bytes. `None`: the limit of the container or machine.
+    /// The memory limit in bytes. `None` means the limit of the container or machine.
     pub memory_limit: Option<usize>,
     pub leases: LeaseSettings,
     /// `None`: connections have no TLS, and every client may do everything.
@@ -112,10 +112,12 @@ impl ServeArgs {
         let leases = self.lease_settings()?;
         let election_timeout = self.election_timeout()?;
         let tls = self.tls_settings()?.map(Arc::new);
+
         let id = self.id.unwrap_or(1);
         if id == 0 {
             return Err(invalid("--id", "0", "replicas are numbered from 1"));
         }
+
         let peers = parse_peers(self.peers.as_deref().unwrap_or_default())?;
         let advertise = advertised(id, self.advertise.clone(), &peers)?;
         let listen = match (self.listen, &advertise) {
@@ -130,6 +132,7 @@ impl ServeArgs {
             (None, None) => SocketAddr::from(([127, 0, 0, 1], 7070)),
         };
         let listeners = self.check_listeners(listen)?;
+
         let advertise = match advertise {
             Some(advertise) => advertise,
             None if listen.ip().is_unspecified() => {
@@ -142,6 +145,7 @@ impl ServeArgs {
             }
             None => listen.to_string(),
         };
+
         let join = joined(self.join, &peers)?;
         let mut members = peers;
         members.insert(id, advertise);
@@ -152,20 +156,25 @@ impl ServeArgs {
                 format!("at most {REPLICAS_MAX}"),
             ));
         }
+
         let snapshot_every = self.snapshot_every.unwrap_or(DEFAULT_SNAPSHOT_EVERY);
         if snapshot_every == 0 {
             return Err(invalid("--snapshot-every", "0", "at least 1 entry"));
         }
-        if let Some(mib) = self.memory_limit.filter(|mib| !MEMORY_MIB.contains(mib)) {
+        if let Some(mib) = self.memory_limit
+            && !MEMORY_MIB.contains(&mib)
+        {
             let rule = "must be 64 to 1048576; the unit is MiB";
             return Err(invalid("--memory-limit", mib.to_string(), rule));
         }
+
         let http_hosts = self.http_hosts.unwrap_or_default();
-        let is_of_name = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
-        if let Some(host) = http_hosts.iter().find(|host| !host.chars().all(is_of_name)) {
+        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
+        if let Some(host) = http_hosts.iter().find(|host| !host.chars().all(is_allowed)) {
             let rule = "must be a host name, without scheme, port or wildcard";
             return Err(invalid("--http-hosts", host.clone(), rule));
         }
+
         let eureka = EurekaSettings {
             plain_text: self.eureka_plain_text.unwrap_or_default(),
             export: self.eureka_export.unwrap_or_default(),
@@ -176,6 +185,7 @@ impl ServeArgs {
                 .transpose()?,
             import: self.eureka_import.unwrap_or_default(),
         };
+
         let default_dir = || PathBuf::from(format!("trimtab-{id}.data"));
         Ok(Config {
             id,
@@ -202,7 +212,7 @@ impl ServeArgs {
                 format: self.webhook_format.unwrap_or_default(),
                 cluster_name: self.cluster_name.unwrap_or_default(),
             },
-            prometheus: PrometheusSettings::of(
+            prometheus: PrometheusSettings::new(
                 self.prometheus.as_deref(),
                 self.queries.as_deref(),
             )?,
@@ -214,17 +224,19 @@ impl ServeArgs {
     /// Checks that the listen addresses differ, and that only `--insecure` opens them to other
     /// hosts.
     fn check_listeners(&self, listen: SocketAddr) -> Result<Listeners, ConfigError> {
-        let named = [
+        let addresses = [
             ("--listen", Some(listen)),
             ("--xds", self.xds),
             ("--dns", self.dns),
             ("--eureka", self.eureka),
             ("--http", self.http),
         ];
+
         let mut taken: Vec<(&str, SocketAddr)> = Vec::new();
-        for (setting, address) in named {
+        for (setting, address) in addresses {
             let Some(address) = address else { continue };
-            // DNS has no TLS. It only reads.
+
+            // DNS has no TLS. It can only read, so `--allow-anonymous` is enough to open it.
             let is_protected = self.tls.is_some() && (setting != "--dns" || self.allow_anonymous);
             if !address.ip().is_loopback() && !self.insecure && !is_protected {
                 return Err(match setting {
@@ -236,13 +248,15 @@ impl ServeArgs {
                     _ => invalid(setting, address.to_string(), NEEDS_TLS),
                 });
             }
-            let same = |(_, other): &&(_, SocketAddr)| *other == address && address.port() != 0;
-            if let Some((other, _)) = taken.iter().find(same) {
+
+            let is_same = |(_, other): &&(_, SocketAddr)| *other == address && address.port() != 0;
+            if let Some((other, _)) = taken.iter().find(is_same) {
                 let rule = format!("{other} has this address already; use another port");
                 return Err(invalid(setting, address.to_string(), rule));
             }
             taken.push((setting, address));
         }
+
         Ok(Listeners {
             xds: self.xds,
             dns: self.dns,
@@ -271,52 +285,42 @@ impl ServeArgs {
                 "with --tls it has no effect; to accept both for a while, use --allow-plain-text";
             return Err(invalid("--insecure", "true", rule));
         }
+
         let max_grace = match &self.expired_grace {
             None => GRACE_MAX,
             Some(text) => parse_duration("--expired-grace", text, GRACE_MAX)?,
         };
-        let shown = directory.display().to_string();
-        let loaded = Credentials::load(directory, max_grace).and_then(|credentials| {
-            credentials
-                .current_for_server()
-                .check_server_auth(directory)?;
-            Ok(credentials)
-        });
-        let credentials = loaded.map_err(|error| {
-            let command = if directory.exists() {
-                format!(
-                    "cert issue replica/{} --host HOST --out {shown}",
-                    self.id.unwrap_or(1)
-                )
-            } else {
-                "cert cluster HOST...".to_owned()
-            };
-            let rule = format!("{error}. To make the files: trimtab {command}");
-            invalid("--tls", shown, rule)
-        })?;
+
+        let credentials = self.load_credentials(directory, max_grace)?;
+
         let mappings = self.role_mapping.as_deref().unwrap_or_default();
         let roles = RoleMapping::new(credentials.current().identity(), mappings)
             .map_err(|error| invalid("--role-mapping", mappings.join(","), error.to_string()))?;
-        let revoked = self.revoked.iter().flatten();
-        let revoked = revoked.map(|text| {
-            parse_identity(text)
-                .map_err(|error| invalid("--revoked", text.clone(), error.to_string()))
-        });
-        let revoked: HashSet<Identity> = revoked.collect::<Result<_, _>>()?;
-        let own = credentials.current().identity().clone();
-        if !matches!(roles.role(&own), Some(Role::Replica(_))) {
+        let revoked = self
+            .revoked
+            .iter()
+            .flatten()
+            .map(|text| {
+                parse_identity(text)
+                    .map_err(|error| invalid("--revoked", text.clone(), error.to_string()))
+            })
+            .collect::<Result<HashSet<Identity>, _>>()?;
+
+        let own_identity = credentials.current().identity().clone();
+        if !matches!(roles.role(&own_identity), Some(Role::Replica(_))) {
             let rule = format!(
-                "its certificate belongs to {own}, which is no replica. TRIMTAB_TLS also sets this \
-                 flag. To make the files of a replica: trimtab cert issue replica/{} --host HOST \
-                 --out DIR",
+                "its certificate belongs to {own_identity}, which is no replica. TRIMTAB_TLS also \
+                 sets this flag. To make the files of a replica: trimtab cert issue replica/{} \
+                 --host HOST --out DIR",
                 self.id.unwrap_or(1)
             );
             return Err(invalid("--tls", directory.display().to_string(), rule));
         }
-        if revoked.contains(&own) {
+        if revoked.contains(&own_identity) {
             let rule = "it is the identity of this replica, so clients would refuse it; use an --id and a certificate that were never used";
-            return Err(invalid("--revoked", own.to_string(), rule));
+            return Err(invalid("--revoked", own_identity.to_string(), rule));
         }
+
         let sources = self.deploying_sources.iter().flatten().map(|name| {
             SourceName::parse(name)
                 .map_err(|error| invalid("--deploying-sources", name.clone(), error.to_string()))
@@ -330,6 +334,34 @@ impl ServeArgs {
             allow_plain_text: self.allow_plain_text,
             allow_anonymous: self.allow_anonymous,
         }))
+    }
+
+    /// Loads the certificate of this replica. The error names the command that makes the files.
+    fn load_credentials(
+        &self,
+        directory: &Path,
+        max_grace: Duration,
+    ) -> Result<Credentials, ConfigError> {
+        let loaded = Credentials::load(directory, max_grace).and_then(|credentials| {
+            credentials
+                .current_for_server()
+                .check_server_auth(directory)?;
+            Ok(credentials)
+        });
+
+        loaded.map_err(|error| {
+            let shown = directory.display().to_string();
+            let command = if directory.exists() {
+                format!(
+                    "cert issue replica/{} --host HOST --out {shown}",
+                    self.id.unwrap_or(1)
+                )
+            } else {
+                "cert cluster HOST...".to_owned()
+            };
+            let rule = format!("{error}. To make the files: trimtab {command}");
+            invalid("--tls", shown, rule)
+        })
     }
 
     fn election_timeout(&self) -> Result<Duration, ConfigError> {
@@ -346,14 +378,17 @@ impl ServeArgs {
 
     fn lease_settings(&self) -> Result<LeaseSettings, ConfigError> {
         let default = LeaseSettings::default();
-        let hold = self.mass_expiry_hold.as_deref();
-        let hold = hold.map(|text| parse_duration("--mass-expiry-hold", text, HOLD_MAX));
+        let mass_expiry_hold = match &self.mass_expiry_hold {
+            Some(text) => parse_duration("--mass-expiry-hold", text, HOLD_MAX)?,
+            None => default.mass_expiry_hold,
+        };
         let settings = LeaseSettings {
-            mass_expiry_hold: hold.transpose()?.unwrap_or(default.mass_expiry_hold),
+            mass_expiry_hold,
             mass_expiry_share: self.mass_expiry_share.unwrap_or(default.mass_expiry_share),
             mass_expiry_min: self.mass_expiry_min.unwrap_or(default.mass_expiry_min),
             ..default
         };
+
         if !(1..=99).contains(&settings.mass_expiry_share) {
             let share = settings.mass_expiry_share.to_string();
             let rule = "must be 1 to 99; to delay no removal, use --mass-expiry-hold 0s";
@@ -398,7 +433,7 @@ impl Config {
     }
 }
 
-fn read_file(path: &std::path::Path) -> Result<ServeArgs, ConfigError> {
+fn read_file(path: &Path) -> Result<ServeArgs, ConfigError> {
     let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,

@@ -15,7 +15,7 @@ use crate::raft::snapshot_receiver::TransferError;
 /// Trailer with the time to wait before a retry. gRPC clients with a retry policy obey it.
 pub(crate) const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
-/// A full queue drains well within this time.
+/// The value of [`PUSHBACK`]. A full queue drains well within this time.
 const RETRY_AFTER_MS: &str = "200";
 
 /// The status for a value that is not allowed.
@@ -83,13 +83,14 @@ impl From<ProposeError> for Status {
             | ProposeError::Unavailable { .. }
             | ProposeError::Halted { .. }
             | ProposeError::Stopped { .. } => Code::Unavailable,
-            // Not UNAVAILABLE: clients retry it automatically, and the change may have been made.
+            // The change may have been made, so this is not UNAVAILABLE, which clients retry.
             ProposeError::Unknown { .. } => Code::Unknown,
             ProposeError::Overloaded { .. } => Code::ResourceExhausted,
             ProposeError::TooLarge { .. } => Code::InvalidArgument,
             ProposeError::Unreadable(_) => Code::Internal,
-            ProposeError::Members(refused) => from_change_error(refused),
+            ProposeError::Members(refused) => change_error_code(refused),
         };
+
         let message = error.to_string();
         match error {
             ProposeError::Overloaded { .. } => with_pushback(Status::new(code, message)),
@@ -107,7 +108,7 @@ impl From<ProposeError> for Status {
     }
 }
 
-fn from_change_error(error: &ChangeError) -> Code {
+fn change_error_code(error: &ChangeError) -> Code {
     match error {
         ChangeError::NotLeader => Code::Unavailable,
         ChangeError::Full | ChangeError::TooMany { .. } => Code::ResourceExhausted,

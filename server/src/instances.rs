@@ -21,7 +21,7 @@ pub mod lease;
 pub mod sources;
 pub(crate) mod writer;
 
-/// The handle of this part.
+/// The state about instances that the tasks and the APIs of a replica share.
 #[derive(Debug)]
 pub(crate) struct Instances {
     pub(crate) keepalives: Arc<KeepaliveStreams>,
@@ -68,7 +68,9 @@ impl Instances {
         tasks.restarting("teardowns", &state, |(keepalives, acks)| {
             retirement::end_drains(keepalives, acks)
         });
+
         tasks.restarting("drain-expiry", cluster, drain_expiry::run);
+
         let state = (Arc::clone(self), Arc::clone(cluster));
         tasks.restarting("broken-links", &state, |(instances, cluster)| async move {
             let run = |term| broken_links::run(Arc::clone(&instances), Arc::clone(&cluster), term);

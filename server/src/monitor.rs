@@ -43,7 +43,7 @@ pub(crate) mod unsupported_settings;
 mod wait_for_acks;
 pub mod webhook;
 
-/// The handle of this part.
+/// Answers the requests that only read, and holds what a replica records for them.
 #[derive(Debug)]
 pub(crate) struct Monitor {
     pub(crate) timeline: Arc<Timeline>,
@@ -57,7 +57,7 @@ pub(crate) struct Monitor {
     /// Held while a service is described. The description of a large service takes milliseconds,
     /// and many at a time would delay the heartbeats between replicas.
     describing: tokio::sync::Mutex<()>,
-    /// Random. Copies of one data directory differ only in this.
+    /// A random id. Replicas that run on copies of one data directory differ only in it.
     process_id: u64,
     task_failures: Arc<TaskFailures>,
     cluster: Arc<Cluster>,
@@ -90,6 +90,7 @@ impl Monitor {
             instances: Arc::clone(instances),
             net: Arc::clone(net),
         });
+
         tasks.restarting("monitor", &monitor, Monitor::monitor_services);
         tasks.restarting("load-history", &monitor, Monitor::record_load);
         tasks.restarting("certificate-log", &monitor, Monitor::log_certificate_alarms);

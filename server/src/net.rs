@@ -31,7 +31,7 @@ mod raft_runtime;
 mod socket;
 mod upkeep;
 
-/// The handle of this part.
+/// The ports and connections of a replica, for the other parts of the server.
 #[derive(Debug)]
 pub(crate) struct Net {
     /// The address of the main port.
@@ -70,6 +70,7 @@ impl Net {
             admission: acceptor.admission,
             audit: acceptor.audit,
         });
+
         tasks.restarting("old-connections", &net, upkeep::end_old_connections);
         let state = (peers.clone(), Arc::clone(&net.limit));
         tasks.restarting("reserved-connections", &state, |(peers, limit)| {
@@ -80,6 +81,7 @@ impl Net {
             &net.admission,
             admission::memory_overload::watch_memory,
         );
+
         net
     }
 }

@@ -15,7 +15,7 @@ use trimtab_registry::revision::Revision;
 
 use self::bootstrap::error::BootstrapError;
 use self::bootstrap::marker_files::MarkerFiles;
-use self::bootstrap::{Bootstrapped, bootstrap, configured_peers, step_back};
+use self::bootstrap::{Bootstrapped, bootstrap, configured_peers, older_cluster};
 use self::event_dispatch::EventDispatcher;
 use self::ports::Ports;
 use crate::api::Parts;
@@ -86,7 +86,8 @@ pub enum NodeError {
 pub struct Node {
     parts: Parts,
     data_dir: PathBuf,
-    stepped_back: CancellationToken,
+    /// Cancelled when this replica must return to an older cluster.
+    must_rejoin: CancellationToken,
     /// Stops the gRPC server, after leadership was transferred.
     closing: CancellationToken,
     server: JoinHandle<()>,
@@ -122,19 +123,22 @@ impl Node {
             address: config.listen,
             source,
         })?;
+
         let markers = MarkerFiles::in_directory(&config.data_dir);
         markers.archive_data().map_err(BootstrapError::from)?;
         let is_restart = has_log(&config.data_dir);
         let mut storage = open_storage(&config, is_restart)?;
+
         let webhook = Sender::new(config.webhook.clone()).await?;
         let stores = CallerStores::new();
-        let (stop, closing) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let closing = CancellationToken::new();
         let tasks = Supervisor::new(closing.clone(), Arc::default());
         let acceptor = acceptor(&tasks, &config, &stores.connected)?;
 
         // Create or join a cluster.
         let mut ports = Ports::open(config.listeners, &acceptor, &stop)?;
-        let own = local_replica(&config, &storage, address);
+        let local = local_replica(&config, &storage, address);
         let is_port_chosen = config.advertise().ends_with(":0");
         let initial = config.initial_cluster();
         let Bootstrapped {
@@ -145,7 +149,7 @@ impl Node {
             &acceptor,
             &mut storage,
             &markers,
-            own,
+            local,
             is_port_chosen,
             initial,
         )
@@ -153,9 +157,9 @@ impl Node {
         ports.open_as_member(&config).await?;
 
         // Start Raft, with the state that its log entries update.
-        let own = local_replica(&config, &storage, address);
+        let local = local_replica(&config, &storage, address);
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
-        let peers = Peers::new(own, config.members.clone(), raft_runtime.handle().clone())?;
+        let peers = Peers::new(local, config.members.clone(), raft_runtime.handle().clone())?;
         let (instances, forwarder) = Instances::new(config.id, config.leases);
         let timeline = Arc::new(Timeline::default());
         let startup = Startup {
@@ -163,6 +167,7 @@ impl Node {
             is_new_cluster,
             settles_for: storage.settles_for(),
         };
+
         acceptor
             .audit
             .continue_cluster(storage.identity().cluster_id)
@@ -177,6 +182,7 @@ impl Node {
             started: startup.at,
             published: Revision::default(),
         };
+
         let replica_config = ReplicaConfig {
             election_ticks: ticks_in(config.election_timeout),
             snapshot_every: config.snapshot_every,
@@ -186,7 +192,8 @@ impl Node {
         let raft = start::start(replica_config, storage, peers.clone(), dispatcher)?;
 
         // Start the other parts. Each gets the handles of those that it needs.
-        let (tls, data_dir) = (config.tls.as_deref(), config.data_dir.clone());
+        let tls = config.tls.as_deref();
+        let data_dir = config.data_dir.clone();
         let cluster = Cluster::start(&tasks, raft, peers, disk, startup, stop);
         let callers = Callers::start(&tasks, &cluster, stores, tls, data_dir, is_restart);
         instances.start(&tasks, &cluster, &callers, forwarder);
@@ -198,7 +205,8 @@ impl Node {
         let operations = Operations::start(
             &tasks, &cluster, &callers, &instances, &net, &monitor, prometheus,
         );
-        let stepped_back = watch_for_other_clusters(&tasks, &cluster, &config, markers);
+        let must_rejoin = watch_for_other_clusters(&tasks, &cluster, &config, markers);
+
         let parts = Parts {
             cluster,
             callers,
@@ -211,7 +219,7 @@ impl Node {
         Ok(Node {
             parts,
             data_dir: config.data_dir,
-            stepped_back,
+            must_rejoin,
             closing,
             server,
             tasks,
@@ -235,9 +243,11 @@ impl Node {
         handle
             .wait_for_health(|health| health.has_caught_up || !health.is_live())
             .await;
+
         if let Some(reason) = self.failure() {
             return Err(reason);
         }
+
         if let Some(at) = self.parts.cluster.settles_at {
             sleep_until(at).await;
         }
@@ -246,28 +256,27 @@ impl Node {
 
     /// Waits until the replica stops because of a fatal error. Returns the error.
     pub async fn failed(&self) -> String {
-        let (mut status, mut fatal) = (
-            self.parts.cluster.raft.status(),
-            self.tasks.failures().fatal(),
-        );
+        let mut status = self.parts.cluster.raft.status();
+        let mut fatal = self.tasks.failures().fatal();
         tokio::select! {
             _ = status.wait_for(|status| status.fatal.is_some()) => {}
             _ = fatal.wait_for(Option::is_some) => {}
         }
+
         self.failure()
             .unwrap_or_else(|| "the replica has stopped".to_owned())
     }
 
     /// The fatal error of Raft or of an essential task.
     fn failure(&self) -> Option<String> {
-        let of_raft = self.parts.cluster.raft.status().borrow().fatal.clone();
-        of_raft.or_else(|| self.tasks.failures().fatal().borrow().clone())
+        let raft_error = self.parts.cluster.raft.status().borrow().fatal.clone();
+        raft_error.or_else(|| self.tasks.failures().fatal().borrow().clone())
     }
 
     /// Waits until this replica must return to an older cluster that still knows it. Then shut it
     /// down and start it again with the same settings. It waits for that cluster to add it.
-    pub async fn stepped_back(&self) {
-        self.stepped_back.cancelled().await;
+    pub async fn must_rejoin(&self) {
+        self.must_rejoin.cancelled().await;
     }
 
     /// Stops the replica: ends the streams of callers and instances, transfers leadership, stops
@@ -277,17 +286,21 @@ impl Node {
         let fatal = self.failure();
         self.parts.callers.poller.stopping();
         let losses = self.parts.callers.poller.to_keep();
+
         self.parts.cluster.stop.cancel();
         if let Some(error) = fatal {
             self.parts.callers.poller.report_failure(error).await;
         }
+
         self.parts.cluster.raft.shutdown().await;
+
         self.closing.cancel();
         let abort = self.server.abort_handle();
         if timeout(DRAIN_TIMEOUT, self.server).await.is_err() {
             warn!("requests were still open after {DRAIN_TIMEOUT:?}; closing anyway");
             abort.abort();
         }
+
         self.tasks.wait().await;
         callers_file::write(&self.data_dir, &losses);
         self.parts.net.audit.flush().await;
@@ -302,9 +315,10 @@ fn open_storage(config: &Config, has_log: bool) -> Result<Storage, StorageError>
             found: CALLERS_FILE.to_owned(),
         });
     }
+
     Storage::open(
         &config.data_dir,
-        Identity::of_new(config.id, rand::random()),
+        Identity::without_cluster(config.id, rand::random()),
     )
 }
 
@@ -313,8 +327,9 @@ fn acceptor(
     config: &Config,
     callers: &Arc<ConnectedCallers>,
 ) -> Result<Acceptor, NodeError> {
-    let memory_limit =
-        (config.memory_limit).or_else(|| memory_overload::system_limit("/".as_ref()));
+    let memory_limit = config
+        .memory_limit
+        .or_else(|| memory_overload::system_limit("/".as_ref()));
     Ok(Acceptor {
         limit: Arc::new(ConnectionLimit::new(raise_file_limit(), memory_limit)),
         admission: Arc::new(Admission::new(
@@ -359,18 +374,28 @@ fn watch_for_other_clusters(
     config: &Config,
     markers: MarkerFiles,
 ) -> CancellationToken {
-    let stepped_back = CancellationToken::new();
-    let state = (Arc::clone(cluster), markers, stepped_back.clone());
+    let must_rejoin = CancellationToken::new();
+    let state = (Arc::clone(cluster), markers, must_rejoin.clone());
     tasks.restarting(
         "second-registry",
         &state,
-        |(cluster, markers, stepped_back)| step_back::follow(cluster, markers, stepped_back),
+        |(cluster, markers, must_rejoin)| {
+            older_cluster::watch_for_members(cluster, markers, must_rejoin)
+        },
     );
-    let others = config.members.iter().filter(|(id, _)| **id != config.id);
-    let addresses = others.map(|(_, address)| address).chain(&config.join);
-    let state = (Arc::clone(cluster), Vec::from_iter(addresses.cloned()));
+
+    let addresses: Vec<String> = config
+        .members
+        .iter()
+        .filter(|(id, _)| **id != config.id)
+        .map(|(_, address)| address)
+        .chain(&config.join)
+        .cloned()
+        .collect();
+    let state = (Arc::clone(cluster), addresses);
     tasks.restarting("configured-peers", &state, |(cluster, addresses)| {
         configured_peers::check(cluster, addresses)
     });
-    stepped_back
+
+    must_rejoin
 }

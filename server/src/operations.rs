@@ -34,8 +34,8 @@ mod way_back_guard;
 
 /// The handle of this part.
 ///
-/// Admission has authorized the method of a request before. This part checks only which services a
-/// deployer changes (`principal`).
+/// Admission has already authorized the method of a request. This part checks only which services a
+/// deployer may change (`principal`).
 #[derive(Debug)]
 pub(crate) struct Operations {
     scraper: Arc<Scraper>,
@@ -59,11 +59,9 @@ impl Operations {
         prometheus: PrometheusSettings,
     ) -> Arc<Operations> {
         let credentials = net.tls.as_ref().map(|tls| tls.credentials.clone());
+        let allows_loopback = net.listeners.has_only_local_instances(net.address);
         let operations = Arc::new(Operations {
-            scraper: Scraper::new(
-                credentials,
-                net.listeners.has_only_local_instances(net.address),
-            ),
+            scraper: Scraper::new(credentials, allows_loopback),
             prometheus: Arc::new(Prometheus::new(prometheus.url)),
             queries: prometheus.queries,
             cluster: Arc::clone(cluster),
@@ -72,6 +70,7 @@ impl Operations {
             net: Arc::clone(net),
             monitor: Arc::clone(monitor),
         });
+
         tasks.restarting("rollouts", &operations, |operations| async move {
             let run = |term| rollout_loop::run(Arc::clone(&operations), term);
             operations.cluster.raft.while_leading(run).await;

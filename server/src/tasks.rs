@@ -167,10 +167,9 @@ impl TaskFailures {
     /// The name and the panic message of each task that was restarted in the last ten minutes.
     pub(crate) fn recent(&self) -> Vec<(&'static str, String)> {
         let restarted = self.restarted.lock();
-        let recent = restarted
+        restarted
             .iter()
-            .filter(|(_, (at, _))| at.elapsed() < SHOWN_FOR);
-        recent
+            .filter(|(_, (at, _))| at.elapsed() < SHOWN_FOR)
             .map(|(name, (_, message))| (*name, message.clone()))
             .collect()
     }
@@ -199,9 +198,12 @@ pub(crate) fn joined<T>(result: Result<T, JoinError>) -> Option<T> {
 }
 
 pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("no message").to_owned()
+    panic
+        .downcast_ref::<&str>()
+        .copied()
+        .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("no message")
+        .to_owned()
 }
 
 #[cfg(test)]

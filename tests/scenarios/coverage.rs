@@ -217,7 +217,7 @@ fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
 type Shares = BTreeMap<String, f64>;
 
 fn shares_by_registry(view: &ServiceView) -> Shares {
-    let coverage = Coverage::of(view);
+    let coverage = Coverage::new(view);
     let sum: f64 = coverage
         .groups
         .iter()

@@ -193,7 +193,7 @@ impl Host {
             disk_id,
             founds,
         } = params;
-        let identity = Identity::of_new(id, disk_id);
+        let identity = Identity::without_cluster(id, disk_id);
         let path = Path::new("a simulated disk");
         let mut storage =
             Storage::open_on(path, disk.attach(), SEGMENT_BYTES, identity).map_err(|e| text(&e))?;

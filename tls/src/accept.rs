@@ -75,25 +75,30 @@ pub async fn accept(
     if stream.peek(&mut first).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+
     if first[0] != HANDSHAKE {
         if options.allow_plain_text {
             return Ok((Either::Right(stream), None));
         }
+
         stream.write_all(NEEDS_TLS).await?;
         stream.shutdown().await?;
         // Unread bytes would reset the connection, and the client would not see the reason.
         copy(&mut stream.take(REFUSED_READ_MAX), &mut sink()).await?;
         return Err(io::Error::other("the client does not use TLS"));
     }
+
     // In an overloaded server, clients give up while they wait in the accept queue. Handshakes with
     // them would take all CPU time, and the next clients would give up too.
     if stream.ready(Interest::READABLE).await?.is_read_closed() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+
     let loaded = credentials.current_for_server();
     let refused = Arc::default();
     let config = loaded.server_config(options.protocols, options.allow_anonymous, &refused);
     let config = Arc::new(config.map_err(io::Error::other)?);
+
     let accepted = TlsAcceptor::from(config)
         .accept(LimitedSocket::new(stream))
         .await;
@@ -102,6 +107,7 @@ pub async fn accept(
         None => error,
     })?;
     stream.get_mut().0.end_handshake();
+
     let certificate = match stream.get_ref().1.peer_certificates() {
         Some(chain) => Some(loaded.peer_certificate(chain, Usage::Client)?),
         None => None,

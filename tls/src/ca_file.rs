@@ -45,8 +45,8 @@ impl CaFile {
     /// The settings for a connection. Reads the file again, and uses the earlier CAs if it is not
     /// valid.
     pub fn client_config(&self) -> Result<ClientConfig, rustls::Error> {
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER));
-        let builder = builder.with_protocol_versions(&[&TLS13])?;
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+            .with_protocol_versions(&[&TLS13])?;
         let verifier = ServerVerifier {
             roots: self.current(),
             expected: Expected::HostName,
@@ -54,6 +54,7 @@ impl CaFile {
             revoked: Revoked::default(),
             provider: Arc::clone(&PROVIDER),
         };
+
         let mut config = builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
@@ -85,6 +86,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
         path: path.to_owned(),
         reason,
     };
+
     let metadata = fs::metadata(path).map_err(|error| wrong(error.to_string()))?;
     if !metadata.is_file() {
         return Err(wrong("it is not a regular file".to_owned()));
@@ -93,6 +95,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
         let rule = format!("it has {} bytes, and may have 4 MiB", metadata.len());
         return Err(wrong(rule));
     }
+
     fs::read(path).map_err(|error| wrong(error.to_string()))
 }
 
@@ -104,7 +107,7 @@ pub(crate) fn roots(
     let mut roots = RootCertStore::empty();
     let mut validities = Vec::new();
     for ca in certificates(path, contents)? {
-        validities.push(Validity::of_der(&ca).unwrap_or(Validity::UNLIMITED));
+        validities.push(Validity::from_der(&ca).unwrap_or(Validity::UNLIMITED));
         roots.add(ca).map_err(|wrong| TlsError {
             path: path.to_owned(),
             reason: format!("it has an invalid CA: {wrong}"),

@@ -54,15 +54,18 @@ impl Certificate {
         // The names come from the parser that also checks their constraints.
         let parsed =
             EndEntityCert::try_from(certificate).map_err(|_| CertificateError::Encoding)?;
-        let validity = Validity::of_der(certificate).ok_or(CertificateError::Encoding)?;
+        let validity = Validity::from_der(certificate).ok_or(CertificateError::Encoding)?;
+
         let mut uris = parsed.valid_uri_names();
         let identity = match (uris.next(), uris.next()) {
             (Some(uri), None) if is_identity(uri) => uri.into(),
             (Some(_), None) => return Err(CertificateError::InvalidUri),
             (Some(_), Some(_)) => return Err(CertificateError::SeveralUris),
             (None, _) => {
-                let names = parsed.valid_dns_names().map(str::to_ascii_lowercase);
-                let names: BTreeSet<String> = names.collect();
+                let names: BTreeSet<String> = parsed
+                    .valid_dns_names()
+                    .map(str::to_ascii_lowercase)
+                    .collect();
                 if names.is_empty() {
                     return Err(CertificateError::NoName);
                 }
@@ -70,6 +73,7 @@ impl Certificate {
                 format!("dns:{}", names.join(",")).into()
             }
         };
+
         Ok(Certificate {
             identity: Identity(identity),
             not_before: validity.not_before,
@@ -111,7 +115,7 @@ fn is_identity(uri: &str) -> bool {
         && uri.chars().all(|character| character.is_ascii_graphic())
 }
 
-/// In seconds since 1970.
+/// The first and the last second in which a certificate is valid, in seconds since 1970.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Validity {
     pub(crate) not_before: u64,
@@ -119,14 +123,15 @@ pub(crate) struct Validity {
 }
 
 impl Validity {
-    /// That of a CA whose dates cannot be read, such as dates before 1970.
+    /// The validity of a CA whose dates cannot be read, such as dates before 1970.
     pub(crate) const UNLIMITED: Validity = Validity {
         not_before: 0,
         not_after: u64::MAX,
     };
 
-    /// `None`: the certificate cannot be decoded, or ends before it begins.
-    pub(crate) fn of_der(certificate: &CertificateDer<'_>) -> Option<Validity> {
+    /// Reads the validity. Returns `None` if the certificate cannot be decoded, or ends before it
+    /// begins.
+    pub(crate) fn from_der(certificate: &CertificateDer<'_>) -> Option<Validity> {
         let parsed = CertificateInner::<Raw>::from_der(certificate).ok()?;
         let validity = parsed.tbs_certificate().validity();
         let not_before = validity.not_before.to_unix_duration().as_secs();

@@ -41,39 +41,50 @@ impl From<io::Error> for ConnectError {
         let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
         let reason = match cause {
             Some(rustls::Error::InvalidMessage(_)) => return ConnectError::NoTls,
-            Some(rustls::Error::InvalidCertificate(error)) => match error {
-                CertificateError::Other(error) => error.0.to_string(),
-                CertificateError::ExpiredContext { .. } => {
-                    "the certificate of the server has expired".to_owned()
-                }
-                CertificateError::NotValidYetContext { .. } => {
-                    "the certificate of the server is not valid yet, or the clock of this machine is wrong".to_owned()
-                }
-                CertificateError::InvalidPurposeContext { .. } => {
-                    "the extended key usage of the server's certificate lacks serverAuth".to_owned()
-                }
-                CertificateError::Revoked => "the identity of the server was revoked".to_owned(),
-                // Two CAs can have the same name.
-                CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                    format!("no CA of {CA_FILE} has signed the certificate of the server")
-                }
-                error => format!("the certificate of the server is not accepted: {error}"),
-            },
-            Some(rustls::Error::AlertReceived(alert)) => match alert {
-                AlertDescription::CertificateExpired => format!(
-                    "the server does not accept {CERTIFICATE_FILE}, because it has expired or is not valid yet, or the clock of the server is wrong"
-                ),
-                AlertDescription::UnknownCA | AlertDescription::DecryptError => format!(
-                    "the server does not accept {CERTIFICATE_FILE}, because it does not know the CA"
-                ),
-                AlertDescription::CertificateRevoked => format!(
-                    "the server does not accept {CERTIFICATE_FILE}, because its identity was revoked"
-                ),
-                alert => format!("the server does not accept {CERTIFICATE_FILE}: {alert:?}"),
-            },
+            Some(rustls::Error::InvalidCertificate(error)) => why_server_is_refused(error),
+            Some(rustls::Error::AlertReceived(alert)) => why_client_is_refused(alert),
             _ => return ConnectError::Io(error),
         };
         ConnectError::Refused(reason)
+    }
+}
+
+/// Explains why this process does not accept the certificate of the server.
+fn why_server_is_refused(error: &CertificateError) -> String {
+    match error {
+        CertificateError::Other(error) => error.0.to_string(),
+        CertificateError::ExpiredContext { .. } => {
+            "the certificate of the server has expired".to_owned()
+        }
+        CertificateError::NotValidYetContext { .. } => {
+            "the certificate of the server is not valid yet, or the clock of this machine is wrong"
+                .to_owned()
+        }
+        CertificateError::InvalidPurposeContext { .. } => {
+            "the extended key usage of the server's certificate lacks serverAuth".to_owned()
+        }
+        CertificateError::Revoked => "the identity of the server was revoked".to_owned(),
+        // Two CAs can have the same name.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            format!("no CA of {CA_FILE} has signed the certificate of the server")
+        }
+        error => format!("the certificate of the server is not accepted: {error}"),
+    }
+}
+
+/// Explains why the server does not accept the certificate of this process.
+fn why_client_is_refused(alert: &AlertDescription) -> String {
+    match alert {
+        AlertDescription::CertificateExpired => format!(
+            "the server does not accept {CERTIFICATE_FILE}, because it has expired or is not valid yet, or the clock of the server is wrong"
+        ),
+        AlertDescription::UnknownCA | AlertDescription::DecryptError => format!(
+            "the server does not accept {CERTIFICATE_FILE}, because it does not know the CA"
+        ),
+        AlertDescription::CertificateRevoked => format!(
+            "the server does not accept {CERTIFICATE_FILE}, because its identity was revoked"
+        ),
+        alert => format!("the server does not accept {CERTIFICATE_FILE}: {alert:?}"),
     }
 }
 
@@ -85,8 +96,10 @@ pub async fn connect(
     credentials: &Credentials,
     expected: Expected,
 ) -> Result<TlsStream<TcpStream>, ConnectError> {
-    let config = credentials.current().client_config(expected);
-    let config = config.map_err(io::Error::other)?;
+    let config = credentials
+        .current()
+        .client_config(expected)
+        .map_err(io::Error::other)?;
     let mut stream = handshake(stream, host, config).await?;
     first_data(&mut stream).await?;
     Ok(stream)
@@ -149,16 +162,18 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let tcp = self.http.call(uri.clone());
-        let mut again = self.http.clone();
-        let (credentials, expected) = (self.credentials.clone(), self.expected.clone());
+        let mut fallback = self.http.clone();
+        let credentials = self.credentials.clone();
+        let expected = self.expected.clone();
         let allow_plain_text = self.allow_plain_text;
+
         Box::pin(async move {
             let host = uri.host().unwrap_or_default();
             let stream = tcp.await?.into_inner();
             let stream = match connect(stream, host, &credentials, expected).await {
                 Ok(stream) => Either::Left(stream),
                 Err(error) if allow_plain_text && speaks_no_tls(&error) => {
-                    Either::Right(again.call(uri).await?.into_inner())
+                    Either::Right(fallback.call(uri).await?.into_inner())
                 }
                 Err(error) => return Err(error.into()),
             };

@@ -69,12 +69,13 @@ struct Settings {
 /// Valid contents of the files.
 #[derive(Debug)]
 pub struct Loaded {
-    /// It ends with its path to a CA.
+    /// The certificate. Its `not_after` is the end of its path to a CA, which can be earlier than
+    /// its own end.
     certificate: Certificate,
     /// The beginning of this path, in seconds since 1970.
     valid_from: u64,
     allows_server_auth: bool,
-    /// That of the CA at the end of the path.
+    /// The validity of the CA at the end of the path.
     ca_validity: Validity,
     /// Whether a trusted CA ends later than that one.
     has_next_ca: bool,
@@ -85,7 +86,7 @@ pub struct Loaded {
     expired: Expired,
 }
 
-/// Seconds since 1970.
+/// The current time, in seconds since 1970.
 pub fn now() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     now.unwrap_or_default().as_secs()
@@ -209,6 +210,7 @@ impl Loaded {
         let parts = chain.split_first().ok_or(CertificateError::Encoding);
         let (leaf, intermediates) = parts.map_err(io::Error::other)?;
         let mut certificate = Certificate::parse(leaf).map_err(io::Error::other)?;
+
         // Usually no intermediate CA ends earlier, and no signature must be verified again.
         if path::ends(leaf, intermediates).len() > 1 {
             let path = path::best(leaf, intermediates, &self.roots, usage, now(), |_| 0);
@@ -236,11 +238,13 @@ impl Loaded {
 
     /// Whether a client with these certificates could connect now.
     pub fn accepts(&self, client: &CertificateChain) -> bool {
-        let ([certificate, intermediates @ ..], Ok(verifier)) =
-            (&client.0[..], self.client_verifier(false, &Arc::default()))
-        else {
+        let Some((certificate, intermediates)) = client.0.split_first() else {
             return false;
         };
+        let Ok(verifier) = self.client_verifier(false, &Arc::default()) else {
+            return false;
+        };
+
         let verified = verifier.verify(certificate, intermediates, UnixTime::now());
         verified.is_ok()
     }
@@ -261,6 +265,7 @@ impl Loaded {
         if self.has_next_ca && self.certificate.not_after <= not_after {
             return u64::MAX;
         }
+
         let lifetime = not_after - not_before.min(not_after);
         not_after - (lifetime / 3).min(CA_RENEWAL_TIME.as_secs())
     }
@@ -280,6 +285,7 @@ impl Loaded {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(Arc::clone(&self.key) as _);
+
         // A resumed connection would keep the identity of an earlier certificate.
         config.resumption = Resumption::disabled();
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -295,12 +301,12 @@ impl Loaded {
         is_optional: bool,
         refused: &Arc<OnceLock<Identity>>,
     ) -> Result<ServerConfig, String> {
-        let builder = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER));
-        let builder = builder.with_protocol_versions(&[&TLS13]);
-        let mut config = builder
+        let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
+            .with_protocol_versions(&[&TLS13])
             .map_err(|error| error.to_string())?
             .with_client_cert_verifier(self.client_verifier(is_optional, refused)?)
             .with_cert_resolver(Arc::clone(&self.key) as _);
+
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         config.max_fragment_size = Some(RECORD_BYTES);
@@ -316,13 +322,12 @@ impl Loaded {
         is_optional: bool,
         refused: &Arc<OnceLock<Identity>>,
     ) -> Result<Arc<ClientVerifier>, String> {
-        let (roots, provider) = (Arc::clone(&self.roots), Arc::clone(&PROVIDER));
-        let builder = WebPkiClientVerifier::builder_with_provider(roots, provider);
-        let builder = if is_optional {
-            builder.allow_unauthenticated()
-        } else {
-            builder
-        };
+        let roots = Arc::clone(&self.roots);
+        let mut builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER));
+        if is_optional {
+            builder = builder.allow_unauthenticated();
+        }
+
         Ok(Arc::new(ClientVerifier {
             inner: builder.build().map_err(|error| error.to_string())?,
             max_grace: self.max_grace,

@@ -84,12 +84,13 @@ impl Authority {
         let certificate = read(CA_FILE)?;
         let key = read(CA_KEY_FILE)?;
         ca_file::check_no_password(&directory.join(CA_KEY_FILE), key.as_bytes())?;
-        let key = KeyPair::from_pem(&key);
-        let issuer = key.and_then(|key| Ok(Issuer::new(ca_parameters(&key)?, key)));
-        let issuer = issuer.map_err(|error| TlsError {
-            path: directory.join(CA_KEY_FILE),
-            reason: error.to_string(),
-        })?;
+
+        let issuer = KeyPair::from_pem(&key)
+            .and_then(|key| Ok(Issuer::new(ca_parameters(&key)?, key)))
+            .map_err(|error| TlsError {
+                path: directory.join(CA_KEY_FILE),
+                reason: error.to_string(),
+            })?;
         Ok(Authority {
             certificate,
             issuer,
@@ -129,6 +130,7 @@ impl Authority {
         parameters
             .distinguished_name
             .push(DnType::CommonName, role.to_string());
+
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ClientAuth,
@@ -136,6 +138,7 @@ impl Authority {
         ];
         parameters.use_authority_key_identifier_extension = true;
         set_lifetime(&mut parameters, valid_from, lifetime);
+
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         Ok(Issued {
             certificate: parameters.signed_by(&key, &self.issuer)?.pem(),
@@ -209,6 +212,7 @@ pub fn replace_files(directory: &Path, files: &[(&str, &[u8])]) -> io::Result<()
             let _ = fchown(_file, Some(old.uid()), Some(old.gid()));
         }
     }
+
     for (name, _) in files {
         fs::rename(temporary(name), directory.join(name))?;
     }
@@ -224,6 +228,7 @@ fn ca_parameters(key: &KeyPair) -> Result<CertificateParams, rcgen::Error> {
         .take(4)
         .map(|byte| format!("{byte:02x}"))
         .collect();
+
     let mut parameters = CertificateParams::new([])?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -278,6 +283,7 @@ fn write_new(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<fs::File> {
     options.write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+
     let mut file = options.open(path)?;
     file.write_all(contents.as_ref())?;
     file.sync_all()?;

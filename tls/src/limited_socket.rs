@@ -50,6 +50,7 @@ impl AsyncRead for LimitedSocket {
             let message = format!("the TLS handshake has more than {HANDSHAKE_BYTES_MAX} bytes");
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, message)));
         }
+
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
         if let Some(remaining) = &mut self.remaining {

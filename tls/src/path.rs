@@ -71,15 +71,18 @@ pub(crate) fn ends(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
 ) -> Vec<UnixTime> {
-    let Some(own) = Validity::of_der(certificate) else {
+    let Some(leaf) = Validity::from_der(certificate) else {
         return Vec::new();
     };
-    let others = intermediates.iter().filter_map(Validity::of_der);
-    let mut ends: Vec<u64> = (others.chain([own]))
-        .map(|validity| validity.not_after.min(own.not_after))
+
+    let others = intermediates.iter().filter_map(Validity::from_der);
+    let mut ends: Vec<u64> = others
+        .chain([leaf])
+        .map(|validity| validity.not_after.min(leaf.not_after))
         .collect();
     ends.sort_unstable_by_key(|end| Reverse(*end));
     ends.dedup();
+
     let time = |end| UnixTime::since_unix_epoch(Duration::from_secs(end));
     ends.into_iter().map(time).collect()
 }
@@ -96,12 +99,14 @@ pub(crate) fn best(
 ) -> Result<Path, PathError> {
     check_count(intermediates)?;
     let parsed = EndEntityCert::try_from(certificate).map_err(PathError::Other)?;
+
     let found = RefCell::new(Vec::new());
     // The error makes webpki continue with the next path.
     let collect = |path: &VerifiedPath<'_>| {
-        found.borrow_mut().extend(Path::of(path));
+        found.borrow_mut().extend(Path::from_verified(path));
         Err(Error::UnknownIssuer)
     };
+
     let mut cause = None;
     // webpki verifies at one time. Each path that is ever valid is valid at its end.
     for end in ends(certificate, intermediates) {
@@ -116,6 +121,7 @@ pub(crate) fn best(
         );
         cause = cause.or(verified.err().and_then(|error| usage.cause(error)));
     }
+
     let best = found.into_inner().into_iter().max_by_key(|path: &Path| {
         let begins = path.validity.not_before.max(now);
         (Reverse(begins), path.validity.not_after, ca_ends(&path.ca))
@@ -124,10 +130,10 @@ pub(crate) fn best(
 }
 
 impl Path {
-    fn of(path: &VerifiedPath<'_>) -> Option<Path> {
-        let mut validity = Validity::of_der(&path.end_entity().der())?;
+    fn from_verified(path: &VerifiedPath<'_>) -> Option<Path> {
+        let mut validity = Validity::from_der(&path.end_entity().der())?;
         for intermediate in path.intermediate_certificates() {
-            let other = Validity::of_der(&intermediate.der())?;
+            let other = Validity::from_der(&intermediate.der())?;
             validity.not_before = validity.not_before.max(other.not_before);
             validity.not_after = validity.not_after.min(other.not_after);
         }

@@ -26,31 +26,39 @@ pub struct Probe {
     pub certificate: Option<Certificate>,
 }
 
-/// Connects to a server that must prove the identity of `own`, as its callers demand. Without
-/// `own`, it accepts any certificate, so send no secret. `protocols` are the offered ALPN names.
+/// Connects to a server that must prove the identity of `credentials`, as its callers demand.
+/// Without `credentials`, it accepts any certificate, so send no secret. `protocols` are the
+/// offered ALPN names.
 pub async fn connect(
     stream: TcpStream,
     host: &str,
-    own: Option<&Credentials>,
+    credentials: Option<&Credentials>,
     protocols: &[&str],
 ) -> Result<Probe, ConnectError> {
-    let config = match own.map(Credentials::current) {
-        Some(own) => own.client_config(Expected::Identity(own.identity().clone())),
+    let mut config = match credentials.map(Credentials::current) {
+        Some(loaded) => loaded.client_config(Expected::Identity(loaded.identity().clone())),
         None => unverified(),
-    };
-    let mut config = config.map_err(io::Error::other)?;
+    }
+    .map_err(io::Error::other)?;
     config.alpn_protocols = protocols
         .iter()
         .map(|name| name.as_bytes().into())
         .collect();
+
     let stream = handshake(stream, host, config).await?;
     let (_, session) = stream.get_ref();
-    let verified = own.zip(session.peer_certificates());
-    let certificate =
-        verified.map(|(own, chain)| own.current().peer_certificate(chain, Usage::Server));
+    let certificate = match (credentials, session.peer_certificates()) {
+        (Some(credentials), Some(chain)) => Some(
+            credentials
+                .current()
+                .peer_certificate(chain, Usage::Server)?,
+        ),
+        _ => None,
+    };
+
     Ok(Probe {
         is_http2: session.alpn_protocol() == Some(b"h2"),
-        certificate: certificate.transpose()?,
+        certificate,
         stream,
     })
 }
@@ -98,6 +106,8 @@ impl ServerCertVerifier for AnyServer {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        (PROVIDER.signature_verification_algorithms).supported_schemes()
+        PROVIDER
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

@@ -92,10 +92,19 @@ impl RoleMapping {
                 return Some(role);
             }
         }
+
         let is_own_domain =
             self.trust_domain.is_some() && identity.trust_domain() == self.trust_domain.as_deref();
-        let builtin = builtin_role(identity).filter(|_| self.has_builtin_roles);
-        is_own_domain.then(|| builtin.unwrap_or(Role::Reader(None)))
+        if !is_own_domain {
+            return None;
+        }
+
+        if self.has_builtin_roles
+            && let Some(role) = builtin_role(identity)
+        {
+            return Some(role);
+        }
+        Some(Role::Reader(None))
     }
 }
 
@@ -132,6 +141,7 @@ impl Role {
         };
         let is_name =
             |name: &str| name == NAME || (!name.is_empty() && name.chars().all(is_allowed));
+
         match text.split_once('/') {
             None if text == "replica" => Ok(Role::Replica(None)),
             None if text == "reader" => Ok(Role::Reader(None)),
@@ -140,7 +150,7 @@ impl Role {
             )),
             Some((_, name)) if !is_name(name) => Err(wrong()),
             Some(("replica", id)) => {
-                // Only one way to write a number, so that it can be revoked.
+                // An id has only one spelling, so that a revocation cannot be bypassed by another.
                 let number = id.parse().ok();
                 let id = number.filter(|number: &u64| *number > 0 && number.to_string() == id);
                 id.map(|id| Role::Replica(Some(id))).ok_or_else(wrong)
@@ -185,12 +195,14 @@ impl Mapping {
         if !pattern.starts_with("spiffe://") && !pattern.starts_with("dns:") {
             return error("a pattern begins with spiffe://, dns: or group:");
         }
+
         let names = segments(pattern).filter(|segment| *segment == NAME).count();
         let whole = segments(pattern).all(|segment| segment == NAME || !segment.contains('{'));
         let stars = segments(pattern).all(|segment| segment == "*" || !segment.contains('*'));
         if !whole || !stars {
             return error("{name} and * stand for a whole segment between two separators");
         }
+
         match (role.contains(NAME), names) {
             (true, 1) | (false, 0) => Ok(Mapping {
                 role: role.to_owned(),
@@ -219,8 +231,12 @@ impl Mapping {
                 _ => return None,
             }
         }
-        let role = Role::parse(&self.role.replace(NAME, found)).ok();
-        role.filter(|_| given.next().is_none())
+
+        // The name must not have more segments than the pattern.
+        if given.next().is_some() {
+            return None;
+        }
+        Role::parse(&self.role.replace(NAME, found)).ok()
     }
 }
 

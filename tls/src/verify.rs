@@ -41,6 +41,7 @@ impl Expected {
             Err(_) if matches!(self, Expected::HostName) => return host_matches(),
             Err(error) => return Err(refused(error)),
         };
+
         match self {
             Expected::HostName => host_matches(),
             Expected::Identity(expected) if identity == *expected => Ok(()),
@@ -91,6 +92,7 @@ fn with_grace<T>(
     verify: impl Fn(UnixTime) -> Result<T, Error>,
 ) -> Result<T, Error> {
     path::check_count(intermediates).map_err(refused)?;
+
     verify(now).or_else(|error| {
         let grace = Certificate::parse(certificate).map_or(0, |parsed| parsed.grace(max_grace));
         let is_in_grace = |end: &UnixTime| *end < now && now.as_secs() < end.as_secs() + grace;
@@ -132,6 +134,7 @@ impl ServerCertVerifier for ServerVerifier {
                 self.provider.signature_verification_algorithms.all,
             )
         })?;
+
         self.expected.check(end_entity, host)?;
         match Certificate::parse(end_entity) {
             Ok(server) if self.revoked.contains(&server.identity) => {
@@ -162,7 +165,9 @@ impl ServerCertVerifier for ServerVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        (self.provider.signature_verification_algorithms).supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -186,7 +191,9 @@ impl Revoked {
     pub(crate) fn contains(&self, identity: &Identity) -> bool {
         let identities = self.0.borrow();
         identities.contains(identity)
-            || (identity.names()).any(|name| identities.contains(&name.as_str().into()))
+            || identity
+                .names()
+                .any(|name| identities.contains(&name.as_str().into()))
     }
 }
 
@@ -220,10 +227,9 @@ impl Expired {
 
     /// The identities, each with the end of its certificate.
     pub(crate) fn recent(&self) -> Vec<(Identity, u64)> {
-        let refused = self.lock();
-        let recent = refused.iter();
-        let recent = recent.filter(|(_, (_, at))| at.elapsed() < REFUSED_FOR);
-        recent
+        self.lock()
+            .iter()
+            .filter(|(_, (_, at))| at.elapsed() < REFUSED_FOR)
             .map(|(identity, (not_after, _))| (identity.clone(), *not_after))
             .collect()
     }
@@ -272,25 +278,26 @@ impl ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, Refusal> {
-        let verify = |now| (self.inner).verify_client_cert(end_entity, intermediates, now);
+        let verify = |now| {
+            self.inner
+                .verify_client_cert(end_entity, intermediates, now)
+        };
         let verified = with_grace(end_entity, intermediates, self.max_grace, now, verify);
         let certificate = Certificate::parse(end_entity).map_err(refused);
-        match verified {
-            Ok(_) => {}
-            Err(error) => {
-                let has_ended = matches!(
-                    error,
-                    Error::InvalidCertificate(CertificateError::ExpiredContext { .. })
-                );
-                let was_valid = has_ended
-                    && (path::ends(end_entity, intermediates).into_iter())
-                        .any(|end| end < now && verify(end).is_ok());
-                return Err(Refusal {
-                    error,
-                    certificate: certificate.ok().filter(|_| was_valid),
-                });
-            }
+
+        if let Err(error) = verified {
+            let has_ended = matches!(
+                error,
+                Error::InvalidCertificate(CertificateError::ExpiredContext { .. })
+            );
+            let was_valid = has_ended
+                && path::ends(end_entity, intermediates)
+                    .into_iter()
+                    .any(|end| end < now && verify(end).is_ok());
+            let certificate = if was_valid { certificate.ok() } else { None };
+            return Err(Refusal { error, certificate });
         }
+
         let certificate = certificate?;
         if self.revoked.contains(&certificate.identity) {
             Err(Refusal {
@@ -365,7 +372,9 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let verified = (self.inner).verify_tls13_signature(message, certificate, signature)?;
+        let verified = self
+            .inner
+            .verify_tls13_signature(message, certificate, signature)?;
         self.check_proven()?;
         Ok(verified)
     }

@@ -2,7 +2,8 @@
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use trimtab_proto::v1::{Revocation, RevokeResponse};
+use trimtab_admin::AdminClient;
+use trimtab_proto::v1::{ReplicaStatus, Revocation, RevokeResponse};
 use trimtab_tls::Identity;
 use trimtab_tls::roles::parse_identity;
 
@@ -86,60 +87,9 @@ struct Revoked {
 const INSTANCES_MAX: usize = 10;
 
 pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliError> {
-    let by = |author: &AuthorArgs| {
-        let admin = context.admin.clone();
-        admin.with_author(&author.actor(), &author.reason)
-    };
     match &args.verb {
-        Verb::Revoke(RevokeArgs { args, force }) => {
-            let identity = args.identity.to_string();
-            let ended = by(&args.author).revoke(&identity, *force).await?;
-            let is_unknown = ended.changed && ended.connections == 0 && ended.instance_count == 0;
-            let warning = is_unknown.then(|| {
-                format!("no client with this identity was connected, and it had registered no instance. If it is misspelled: trimtab auth restore {identity}")
-            });
-            let replicas = context.admin.cluster_status().await;
-            let replicas = replicas.map_or_else(|_| Vec::new(), |status| status.replicas);
-            let is_open = replicas.iter().any(|replica| replica.accepts_plain_text);
-            let open = is_open.then(|| {
-                "the owner can still connect without TLS, and then has all rights. To end that, restart all replicas without --allow-plain-text".to_owned()
-            });
-            let replica = ended.is_replica.then(|| {
-                "clients that start from now on still take the owner for a replica, until its certificate ends. Remove its address from TRIMTAB_ENDPOINTS, DNS and xDS configurations, or replace the CA".to_owned()
-            });
-            let silent = replicas.iter().filter(|replica| !replica.reachable);
-            let silent = silent.map(|replica| {
-                let id = replica.id;
-                format!("replica {id} did not answer. If it runs, it may accept {identity} until it reaches the others. Stop it if it is cut off from them")
-            });
-            let warnings = [warning, open, replica].into_iter().flatten();
-            let warnings = warnings.chain(silent).collect();
-            let revoked = Revoked {
-                identity,
-                ended,
-                warnings,
-            };
-            context.output.result(&revoked, describe)?;
-            context.output.warnings(&revoked.warnings);
-            Ok(())
-        }
-        Verb::Restore(args) => {
-            let restored = Restored {
-                identity: args.identity.to_string(),
-                changed: by(&args.author).restore(args.identity.as_str()).await?,
-            };
-            context.output.result(&restored, |restored| {
-                let identity = &restored.identity;
-                if restored.changed {
-                    format!(
-                        "{identity} is accepted again, with all its certificates. If one of its \
-                         keys was stolen: trimtab auth revoke {identity}\n"
-                    )
-                } else {
-                    format!("{identity} was not revoked\n")
-                }
-            })
-        }
+        Verb::Revoke(RevokeArgs { args, force }) => revoke(args, *force, context).await,
+        Verb::Restore(args) => restore(args, context).await,
         Verb::Callers(args) => callers::run(args, context).await,
         Verb::Revoked => {
             let revoked = context.admin.revoked().await?;
@@ -150,6 +100,82 @@ pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliErr
     }
 }
 
+async fn revoke(args: &IdentityArgs, force: bool, context: &Context) -> Result<(), CliError> {
+    let identity = args.identity.to_string();
+    let ended = admin_for(&args.author, context)
+        .revoke(&identity, force)
+        .await?;
+
+    // The revocation is made, so a missing status only means fewer warnings.
+    let replicas = match context.admin.cluster_status().await {
+        Ok(status) => status.replicas,
+        Err(_) => Vec::new(),
+    };
+    let warnings = revocation_warnings(&identity, &ended, &replicas);
+
+    let revoked = Revoked {
+        identity,
+        ended,
+        warnings,
+    };
+    context.output.result(&revoked, describe)?;
+    context.output.warnings(&revoked.warnings);
+    Ok(())
+}
+
+/// Returns the reasons why a revocation may not have the intended effect.
+fn revocation_warnings(
+    identity: &str,
+    ended: &RevokeResponse,
+    replicas: &[ReplicaStatus],
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if ended.changed && ended.connections == 0 && ended.instance_count == 0 {
+        warnings.push(format!("no client with this identity was connected, and it had registered no instance. If it is misspelled: trimtab auth restore {identity}"));
+    }
+    if replicas.iter().any(|replica| replica.accepts_plain_text) {
+        warnings.push("the owner can still connect without TLS, and then has all rights. To end that, restart all replicas without --allow-plain-text".to_owned());
+    }
+    if ended.is_replica {
+        warnings.push("clients that start from now on still take the owner for a replica, until its certificate ends. Remove its address from TRIMTAB_ENDPOINTS, DNS and xDS configurations, or replace the CA".to_owned());
+    }
+    for replica in replicas.iter().filter(|replica| !replica.reachable) {
+        let id = replica.id;
+        warnings.push(format!("replica {id} did not answer. If it runs, it may accept {identity} until it reaches the others. Stop it if it is cut off from them"));
+    }
+    warnings
+}
+
+async fn restore(args: &IdentityArgs, context: &Context) -> Result<(), CliError> {
+    let changed = admin_for(&args.author, context)
+        .restore(args.identity.as_str())
+        .await?;
+
+    let restored = Restored {
+        identity: args.identity.to_string(),
+        changed,
+    };
+    context.output.result(&restored, |restored| {
+        let identity = &restored.identity;
+        if restored.changed {
+            format!(
+                "{identity} is accepted again, with all its certificates. If one of its \
+                 keys was stolen: trimtab auth revoke {identity}\n"
+            )
+        } else {
+            format!("{identity} was not revoked\n")
+        }
+    })
+}
+
+/// Returns a client whose changes are recorded with this author.
+fn admin_for(author: &AuthorArgs, context: &Context) -> AdminClient {
+    context
+        .admin
+        .clone()
+        .with_author(&author.actor(), &author.reason)
+}
+
 fn describe(revoked: &Revoked) -> String {
     let Revoked {
         identity, ended, ..
@@ -157,12 +183,14 @@ fn describe(revoked: &Revoked) -> String {
     if !ended.changed {
         return format!("{identity} is already revoked\n");
     }
+
     let mut instances = ended.instances.clone();
     instances.truncate(INSTANCES_MAX);
     let more = (ended.instance_count as usize).saturating_sub(instances.len());
     if more > 0 {
         instances.push(format!("and {more} more"));
     }
+
     let colon = if instances.is_empty() { "" } else { ": " };
     format!(
         "{identity} is revoked\nclosed connections: {}\nremoved instances: {}{colon}{}\n",

@@ -151,39 +151,7 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Resul
     match &args.verb {
         Verb::Cluster(args) => cluster(args, output),
         Verb::Kubernetes(args) => kubernetes::run(args, output),
-        Verb::Issue(args) => {
-            let authority = Authority::read(&args.ca).map_err(invalid)?;
-            if matches!(args.role, Role::Replica(_)) && args.host.is_empty() {
-                let message = format!(
-                    "{} needs a host name, for clients that verify it",
-                    args.role
-                );
-                return Err(CliError::new(ExitCode::Usage, message)
-                    .hint("name all hosts of the replica, as in the certificate that this replaces: --host registry-1"));
-            }
-            let hosts = match args.role {
-                Role::Replica(_) => with_common_hosts(&args.host),
-                _ => args.host.clone(),
-            };
-            // Another user could otherwise replace the directory after the check.
-            let open = OpenDirectory::open(&args.out).ok();
-            let out = open.as_ref().map_or(&*args.out, OpenDirectory::path);
-            let renewed = check_replacement(args, out, &authority)?;
-            let lifetime = args
-                .lifetime
-                .or(renewed.filter(|lifetime| !lifetime.is_zero()));
-            let lifetime = lifetime.unwrap_or(LIFETIME);
-            let issued = issue(&authority, &args.role, &hosts, lifetime)?;
-            let written = match renewed {
-                Some(_) => issued.renew(out),
-                None => issued.write(out),
-            };
-            written.map_err(not_written(&args.out))?;
-            if args.pkcs12 || out.join(pkcs12::KEY_STORE).exists() {
-                pkcs12::write(&issued, out).map_err(not_written(&args.out))?;
-            }
-            show(&args.out, output)
-        }
+        Verb::Issue(args) => issue_to_directory(args, output),
         Verb::Show(args) => match args.directory.as_deref().or(global.tls_dir()) {
             Some(directory) => show(directory, output),
             None => Err(CliError::new(
@@ -192,6 +160,45 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Resul
             )),
         },
     }
+}
+
+fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> {
+    let authority = Authority::read(&args.ca).map_err(invalid)?;
+    if matches!(args.role, Role::Replica(_)) && args.host.is_empty() {
+        let message = format!(
+            "{} needs a host name, for clients that verify it",
+            args.role
+        );
+        return Err(CliError::new(ExitCode::Usage, message)
+            .hint("name all hosts of the replica, as in the certificate that this replaces: --host registry-1"));
+    }
+
+    let hosts = match args.role {
+        Role::Replica(_) => with_common_hosts(&args.host),
+        _ => args.host.clone(),
+    };
+
+    // The directory is held open, because another user could replace it after the check.
+    let open = OpenDirectory::open(&args.out).ok();
+    let out = open.as_ref().map_or(&*args.out, OpenDirectory::path);
+    let renewed = check_replacement(args, out, &authority)?;
+
+    let lifetime = args
+        .lifetime
+        .or(renewed.filter(|lifetime| !lifetime.is_zero()))
+        .unwrap_or(LIFETIME);
+    let issued = issue(&authority, &args.role, &hosts, lifetime)?;
+
+    let written = match renewed {
+        Some(_) => issued.renew(out),
+        None => issued.write(out),
+    };
+    written.map_err(not_written(&args.out))?;
+    if args.pkcs12 || out.join(pkcs12::KEY_STORE).exists() {
+        pkcs12::write(&issued, out).map_err(not_written(&args.out))?;
+    }
+
+    show(&args.out, output)
 }
 
 /// Checks that a new certificate can replace that of its directory. Returns how long the earlier
@@ -210,6 +217,7 @@ fn check_replacement(
         return Err(CliError::new(ExitCode::Refused, message)
             .hint("name the right CA with --ca, or first add it to all ca.crt: docs/guides/certificates.md"));
     }
+
     let Ok(before) = Credentials::load(out, GRACE_MAX) else {
         return Ok(None);
     };
@@ -221,6 +229,7 @@ fn check_replacement(
             CliError::new(ExitCode::Refused, message).hint("name another directory with --out")
         );
     }
+
     let lifetime = Duration::from_secs(before.certificate().lifetime());
     Ok(found.map(|_| lifetime))
 }
@@ -232,20 +241,22 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
         CliError::new(ExitCode::Failed, format!("{}: {error}", ca.display()))
             .hint("if there is a CA already, `trimtab cert issue` makes more certificates")
     })?;
+
     let operator = Role::Operator(user_name().into());
     let replicas = args.hosts.iter().zip(1..).map(|(host, id)| {
         let hosts = with_common_hosts(std::slice::from_ref(host));
         (format!("replica-{id}"), Role::Replica(Some(id)), hosts)
     });
     let directory = operator.to_string().replace('/', "-");
+
     let mut written = Vec::new();
     for (name, role, hosts) in replicas.chain([(directory, operator.clone(), Vec::new())]) {
         let directory = args.out.join(name);
         let issued = issue(&authority, &role, &hosts, args.lifetime)?;
-        let result = issued.write(&directory);
-        result.map_err(not_written(&directory))?;
+        issued.write(&directory).map_err(not_written(&directory))?;
         written.push(describe(&directory)?);
     }
+
     output.result(&written, |written| {
         let mut text = format!(
             "{}: the CA. Keep its key off the replicas, and keep a copy\n",
@@ -312,9 +323,10 @@ fn describe(directory: &Path) -> Result<Described, CliError> {
     let credentials = Credentials::load(directory, GRACE_MAX).map_err(invalid)?;
     let loaded = credentials.current();
     let certificate = loaded.certificate();
-    // Without mappings, which belong to the replicas.
+    // Only built-in roles are known here, because the mappings are settings of the replicas.
     let roles = RoleMapping::builtin(&certificate.identity);
     let expired = certificate.not_after < credentials::now();
+
     Ok(Described {
         directory: directory.display().to_string(),
         identity: certificate.identity.to_string(),
@@ -340,8 +352,9 @@ fn with_common_hosts(hosts: &[String]) -> Vec<String> {
 
 /// The name of the user, without characters that an identity cannot have.
 fn user_name() -> String {
-    let user = env::var("USER").or_else(|_| env::var("LOGNAME"));
-    let mut user = user.unwrap_or_default();
+    let mut user = env::var("USER")
+        .or_else(|_| env::var("LOGNAME"))
+        .unwrap_or_default();
     user.retain(|character| character.is_ascii_alphanumeric() || "._-".contains(character));
     if user.is_empty() {
         "admin".to_owned()

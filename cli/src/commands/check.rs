@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde::Serialize;
+use trimtab_admin::AdminClient;
 use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse};
 
 use crate::context::Context;
@@ -69,6 +70,17 @@ enum Outcome {
     Failed,
 }
 
+impl Report {
+    fn text(&self) -> String {
+        let mut text: String = self.checks.iter().map(Check::text).collect();
+        if let Some(forecast) = &self.rollout {
+            text.push('\n');
+            text.push_str(&wrapped("rollout:", GOOD, forecast));
+        }
+        text
+    }
+}
+
 impl Check {
     fn passed(name: &'static str, message: impl Into<String>) -> Check {
         Check {
@@ -116,63 +128,66 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
         checks: registry::checks(&admin.cluster_status().await?, context.uses_tls),
         ..Report::default()
     };
-    if let Some(name) = &args.service {
-        let status = admin.describe(name).await?;
-        let request = InspectMetricsRequest {
-            service: name.clone(),
-            instance_id: args.instance.clone().unwrap_or_default(),
-            counters: args.counters.clone(),
-        };
-        let metrics = service::inspect(admin, &status, &request).await?;
-        report.checks.extend(service::checks(&status, &metrics));
-        report.checks.extend(service::links(&status));
-        report
-            .checks
-            .extend(service::alarms(std::slice::from_ref(&status)));
-        report.checks.extend(service::queries(admin, name).await?);
-
-        report.metrics = metrics.found();
-        if let (Some(inspected), None) = (&report.metrics, &args.instance) {
-            report
-                .checks
-                .extend(service::other_releases(admin, &status, inspected).await?);
+    match &args.service {
+        Some(name) => check_service(admin, args, name, &mut report).await?,
+        None => {
+            let services = admin.describe_all().await?.services;
+            report.checks.extend(service::alarms(&services));
         }
-
-        report.rollout = forecast::describe(&status, report.metrics.as_ref());
-        if report.rollout.is_none() {
-            report.checks.push(Check::failed(
-                "rollout",
-                "it would see no calls now, so it would be held at its first step",
-                "Check again while the service gets calls",
-            ));
-        }
-    } else {
-        report
-            .checks
-            .extend(service::alarms(&admin.describe_all().await?.services));
     }
-    context.output.result(&report, |report| {
-        let mut text = String::from_iter(report.checks.iter().map(Check::text));
-        text.extend(
-            report
-                .rollout
-                .iter()
-                .map(|forecast| format!("\n{}", wrapped("rollout:", GOOD, forecast))),
-        );
-        text
-    })?;
-    match report
+    context.output.result(&report, Report::text)?;
+
+    let failed = report
         .checks
         .iter()
         .filter(|check| check.result == Outcome::Failed)
-        .count()
-    {
-        0 => Ok(()),
-        failed => Err(CliError::new(
+        .count();
+    if failed > 0 {
+        return Err(CliError::new(
             ExitCode::Alarm,
             format!("failed checks: {failed}"),
-        )),
+        ));
     }
+    Ok(())
+}
+
+/// Adds the checks of one service and the forecast of its rollout to `report`.
+async fn check_service(
+    admin: &AdminClient,
+    args: &CheckArgs,
+    name: &str,
+    report: &mut Report,
+) -> Result<(), CliError> {
+    let status = admin.describe(name).await?;
+    let request = InspectMetricsRequest {
+        service: name.to_owned(),
+        instance_id: args.instance.clone().unwrap_or_default(),
+        counters: args.counters.clone(),
+    };
+    let metrics = service::inspect(admin, &status, &request).await?;
+
+    let checks = &mut report.checks;
+    checks.extend(service::checks(&status, &metrics));
+    checks.extend(service::links(&status));
+    checks.extend(service::alarms(std::slice::from_ref(&status)));
+    checks.extend(service::queries(admin, name).await?);
+
+    report.metrics = metrics.found();
+    if args.instance.is_none()
+        && let Some(inspected) = &report.metrics
+    {
+        checks.extend(service::other_releases(admin, &status, inspected).await?);
+    }
+
+    report.rollout = forecast::describe(&status, report.metrics.as_ref());
+    if report.rollout.is_none() {
+        checks.push(Check::failed(
+            "rollout",
+            "it would see no calls now, so it would be held at its first step",
+            "Check again while the service gets calls",
+        ));
+    }
+    Ok(())
 }
 
 /// The failed checks of a service whose rollout has started, as sentences. The rollout runs in any
@@ -188,8 +203,9 @@ pub(crate) async fn warnings(context: &Context, service: &str) -> Vec<String> {
     let Ok(metrics) = service::inspect(&context.admin, &status, &request).await else {
         return Vec::new();
     };
-    let checks = service::checks(&status, &metrics).into_iter();
-    checks
+
+    service::checks(&status, &metrics)
+        .into_iter()
         .filter(|check| check.result == Outcome::Failed)
         .map(|check| check.sentence())
         .collect()

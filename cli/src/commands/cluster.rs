@@ -98,22 +98,13 @@ enum Verb {
 
 pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), CliError> {
     let admin = &context.admin;
-    let by = |author: &AuthorArgs| {
+    let admin_for = |author: &AuthorArgs| {
         let admin = admin.clone();
         admin.with_author(&author.actor(), &author.reason)
     };
+
     match &args.verb {
-        Verb::Status => {
-            let status = admin.cluster_status().await?;
-            context.output.result(&status, screen::text)?;
-            if status.has_quorum {
-                context.note_if_stale(status.possibly_stale);
-                return Ok(());
-            }
-            let error = CliError::new(ExitCode::Unavailable, "no quorum: nothing can be changed");
-            let hint = "start the replicas that are down, with their own data directories";
-            Err(error.hint(hint))
-        }
+        Verb::Status => show_status(context).await,
         Verb::History => {
             let status = admin.cluster_status().await?;
             context.note_if_stale(status.possibly_stale);
@@ -123,8 +114,7 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 .result(&changes, |changes| history(changes, context.uses_tls))
         }
         Verb::Add { address, author } => {
-            let added = by(author).add_replica(address).await;
-            let added = added.map_err(of_replica)?;
+            let added = admin_for(author).add_replica(address).await?;
             context.output.result(&added, added_text)
         }
         Verb::Promote {
@@ -132,19 +122,13 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
             replacing,
             author,
         } => {
-            let change = by(author)
-                .promote_replica(*id, *replacing)
-                .await
-                .map_err(of_replica)?;
+            let change = admin_for(author).promote_replica(*id, *replacing).await?;
             context.output.result(&change, |change| {
                 changed_text(*id, "has a vote", change.changed, change.members())
             })
         }
         Verb::Remove { id, force, author } => {
-            let change = by(author)
-                .remove_replica(*id, *force)
-                .await
-                .map_err(of_replica)?;
+            let change = admin_for(author).remove_replica(*id, *force).await?;
             context.output.result(&change, |change| {
                 changed_text(*id, "is removed", change.changed, change.members())
             })
@@ -154,16 +138,17 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
             address,
             author,
         } => {
-            let admin = by(author);
-            let change = admin.readmit_replica(*id, address.as_deref()).await;
-            context
-                .output
-                .result(&change.map_err(of_readmission)?, |change| {
-                    changed_text(*id, "is readmitted", change.changed, change.members())
-                })
+            let admin = admin_for(author);
+            let change = admin
+                .readmit_replica(*id, address.as_deref())
+                .await
+                .map_err(readmission_error)?;
+            context.output.result(&change, |change| {
+                changed_text(*id, "is readmitted", change.changed, change.members())
+            })
         }
         Verb::Transfer { id } => {
-            let leadership = admin.transfer_leadership(*id).await.map_err(of_replica)?;
+            let leadership = admin.transfer_leadership(*id).await?;
             let text =
                 |now: &TransferLeadershipResponse| format!("replica {} leads\n", now.leader_id);
             context.output.result(&leadership, text)
@@ -180,32 +165,37 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
     }
 }
 
+/// Prints the replicas, and fails if they have no quorum.
+async fn show_status(context: &Context) -> Result<(), CliError> {
+    let status = context.admin.cluster_status().await?;
+    context.output.result(&status, screen::text)?;
+
+    if !status.has_quorum {
+        return Err(
+            CliError::new(ExitCode::Unavailable, "no quorum: nothing can be changed")
+                .hint("start the replicas that are down, with their own data directories"),
+        );
+    }
+    context.note_if_stale(status.possibly_stale);
+    Ok(())
+}
+
 fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
     let entry = |change: &ClusterChange| {
-        let (when, author) = (
-            format_age(change.at()),
-            author(uses_tls, &change.identity, &change.actor, &change.reason),
-        );
+        let when = format_age(change.at());
+        let author = author(uses_tls, &change.identity, &change.actor, &change.reason);
         wrapped("-", PLAIN, &format!("{}, {when}{author}", change.what))
     };
     changes.iter().map(entry).collect()
 }
 
-/// Converts an error about a replica. The usual hint after `NotFound` is about services, so it is
-/// left out. The message says where to look.
-fn of_replica(error: Error) -> CliError {
-    match &error {
-        Error::NotFound(_) => CliError::new(ExitCode::NotFound, error.to_string()),
-        _ => error.into(),
-    }
-}
-
-/// A readmission has several steps. After a timeout, some of them may be made.
-fn of_readmission(error: Error) -> CliError {
+/// Converts the error of a readmission. It has several steps, so after a timeout some of them may
+/// be made.
+fn readmission_error(error: Error) -> CliError {
     match &error {
         Error::Deadline { .. } => CliError::new(ExitCode::OutcomeUnknown, error.to_string())
             .hint("repeat the command: it continues where it ended"),
-        _ => of_replica(error),
+        _ => error.into(),
     }
 }
 
@@ -229,6 +219,7 @@ fn changed_text(id: u64, what: &str, changed: bool, members: &Members) -> String
             .collect::<Vec<_>>()
             .join(", ")
     };
+
     let mut text = format!(
         "replica {id} {what}{already}; {} vote",
         ids(&members.voters)

@@ -64,8 +64,10 @@ pub(crate) async fn run(
         let error = CliError::new(ExitCode::InvalidArgument, message);
         return Err(error.hint("to use it from another machine, forward the port with ssh -L"));
     }
+
     // A wrong endpoint or certificate is easier to read here than in a browser.
     Context::new(global, output)?.admin.cluster_status().await?;
+
     let (url, serving) = start(global.replicas()?, listen).await?;
     let ready = Ready { url };
     let stop = asked_to_stop()?;
@@ -74,6 +76,7 @@ pub(crate) async fn run(
     if !args.no_open && output.is_attended() {
         tokio::spawn(open_browser(ready.url));
     }
+
     tokio::select! {
         served = serving => Ok(served?),
         () = stop => Ok(()),
@@ -92,8 +95,10 @@ pub(crate) async fn start(
         )
     })?;
     let address = listener.local_addr()?;
+
     let proxy = Proxy::new(replicas, address.port());
     let url = format!("http://{address}/?token={}", proxy.token());
+
     let listener = listener.tap_io(|socket| {
         // It fails only for a connection that is closed already.
         let _ = socket.set_nodelay(true);
@@ -113,10 +118,12 @@ async fn open_browser(url: String) -> io::Result<()> {
         _ if has_display => "xdg-open",
         _ => return Ok(()),
     };
+
     // Other users can see the arguments of a process, but not this file.
     let page = NamedTempFile::with_suffix(".html")?;
     let redirect = format!(r#"<meta http-equiv="refresh" content="0;url={url}">"#);
     tokio::fs::write(&page, redirect).await?;
+
     let mut command = Command::new(program);
     command.arg(page.path()).stdin(Stdio::null());
     command

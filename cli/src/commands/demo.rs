@@ -92,9 +92,11 @@ pub(crate) async fn run(
         Some(Part::Caller(args)) => return caller::run(args, global).await,
         None => {}
     }
+
     let stopped = asked_to_stop()?;
     let has_tls = global.makes_certificates();
     let mut processes = Processes::new(has_tls)?;
+
     let interrupted = "stopped on request; nothing is left running or behind";
     let shown = tokio::select! {
         shown = args.show(&mut processes, output) => shown,
@@ -104,9 +106,11 @@ pub(crate) async fn run(
             Err(CliError::new(ExitCode::Failed, interrupted))
         },
     };
+
     let cleared = processes.clear().await;
     let report = shown?;
     cleared?;
+
     let Some(report) = report else {
         return Ok(());
     };
@@ -131,6 +135,7 @@ impl DemoArgs {
             playground::stay(self.calls_per_second, processes, output).await?;
             return Ok(None);
         }
+
         let calls = ClientCalls::default();
         let screen = Screen::open(calls.clone());
         let pause = if self.fast { PAUSE_FAST } else { PAUSE };

@@ -53,14 +53,9 @@ struct Report {
 pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliError> {
     let services = match args.unused {
         None => args.services.clone(),
-        Some(unused) => {
-            let overview = context.admin.describe_all().await?;
-            context.note_if_stale(overview.possibly_stale);
-            let mut all = overview.services;
-            all.retain(|status| status.gone_for().is_some_and(|gone_for| gone_for >= unused));
-            all.into_iter().map(|status| status.service).collect()
-        }
+        Some(unused) => unused_services(context, unused).await?,
     };
+
     let options = ChangeOptions {
         actor: args.author.actor(),
         reason: args.author.reason.clone(),
@@ -68,10 +63,11 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
         ..ChangeOptions::default()
     };
     let mut forgotten = Vec::new();
-    for some in services.chunks(SERVICES_PER_REQUEST) {
-        let answer = context.admin.forget(some, &options).await;
+    for chunk in services.chunks(SERVICES_PER_REQUEST) {
+        let answer = context.admin.forget(chunk, &options).await;
         forgotten.extend(answer.map_err(|error| change::error(error, &options))?);
     }
+
     let report = Report {
         dry_run: args.dry_run,
         forgotten,
@@ -82,14 +78,28 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
         context.output.note(note);
     }
     if args.dry_run {
-        context.output.note("dry run: nothing was changed");
+        context.output.note(change::DRY_RUN);
     }
     Ok(())
 }
 
+/// Returns the services that have had no instance for at least `time`.
+async fn unused_services(context: &Context, time: Duration) -> Result<Vec<String>, CliError> {
+    let overview = context.admin.describe_all().await?;
+    context.note_if_stale(overview.possibly_stale);
+
+    Ok(overview
+        .services
+        .into_iter()
+        .filter(|status| status.gone_for().is_some_and(|gone_for| gone_for >= time))
+        .map(|status| status.service)
+        .collect())
+}
+
 fn text(report: &Report) -> String {
-    let lines = report.forgotten.iter();
-    lines
+    report
+        .forgotten
+        .iter()
         .map(|service| format!("{service} is forgotten\n"))
         .collect()
 }

@@ -37,8 +37,12 @@ pub(crate) async fn run(args: &HistoryArgs, context: &Context) -> Result<(), Cli
 
 /// Two lines for each change: the routes before and after, then the time, author and reason.
 fn text(changes: &[RouteChange], uses_tls: bool) -> String {
-    let width = |change: &RouteChange| change.revision.to_string().len();
-    let width = changes.iter().map(width).max().unwrap_or_default();
+    let width = changes
+        .iter()
+        .map(|change| change.revision.to_string().len())
+        .max()
+        .unwrap_or_default();
+
     let entry = |change: &RouteChange| {
         let what = match sides(change) {
             _ if !change.subject.is_empty() => change.subject.clone(),
@@ -46,10 +50,9 @@ fn text(changes: &[RouteChange], uses_tls: bool) -> String {
             (before, after) => format!("{before} -> {after}"),
         };
         let what = format!("{}: {what}", kind(change));
-        let (when, author) = (
-            format_age(change.at()),
-            author(uses_tls, &change.identity, &change.actor, &change.reason),
-        );
+        let when = format_age(change.at());
+        let author = author(uses_tls, &change.identity, &change.actor, &change.reason);
+
         let revision = format!("{:>width$} ", change.revision);
         let indent = " ".repeat(width + 1);
         wrapped(&revision, PLAIN, &what) + &wrapped(&indent, PLAIN, &format!("{when}{author}"))

@@ -84,11 +84,11 @@ pub(crate) async fn run(args: &InstanceArgs, context: &Context) -> Result<(), Cl
         adjustment,
         expected_route_revision: args.expected_revision(&instance.service)?,
     };
-    let send = async |options: &ChangeOptions| {
-        let adjusted = context.admin.adjust_instance(&request, options);
-        adjusted.await
-    };
+
+    let send =
+        async |options: &ChangeOptions| context.admin.adjust_instance(&request, options).await;
     let made = change::make(context, args, send, table).await?;
+
     let services = std::slice::from_ref(&request.service);
     let check = async || check_holds(context, &request).await;
     made.follow(context, args, services, check).await
@@ -104,16 +104,18 @@ async fn check_holds(context: &Context, made: &InstanceAdjustment) -> Result<(),
     let Some(now) = instances.iter().find(|detail| detail.instance().id == *id) else {
         return Ok(());
     };
+
     let holds = match made.adjustment {
         Adjustment::Drain(_) => now.drained_by_operator,
         Adjustment::Undrain => !now.drained_by_operator,
-
         Adjustment::Capacity(capacity) => now.capacity_override == capacity,
     };
     if holds {
         return Ok(());
     }
-    let (status, capacity) = (now.instance().status(), now.instance().capacity);
+
+    let status = now.instance().status();
+    let capacity = now.instance().capacity;
     let message = format!(
         "the change was made, and another one replaced it since: instance {id} is {status}, with capacity {capacity}"
     );

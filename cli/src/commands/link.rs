@@ -75,7 +75,7 @@ struct Wanted {
     problem: Option<String>,
 }
 
-/// Sets are compared by their pointers.
+/// The instances of one service. The writer compares pointers to see whether it has sent a set.
 type Set = Arc<[SourceInstance]>;
 
 pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliError> {
@@ -138,11 +138,13 @@ impl Link {
         loop {
             match here.sources().await {
                 Ok(list) => {
-                    let own = list
+                    let services = list
                         .allowed
                         .into_iter()
-                        .filter(|allowed| allowed.source == self.name);
-                    return Ok(own.map(|allowed| allowed.service).collect());
+                        .filter(|allowed| allowed.source == self.name)
+                        .map(|allowed| allowed.service)
+                        .collect();
+                    return Ok(services);
                 }
                 Err(error @ Error::PermissionDenied(_)) => return Err(error.into()),
                 Err(error) => {

@@ -125,10 +125,11 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
     if !args.settings.are_given() {
         let route = context.admin.route(&args.service).await?;
         context.note_if_stale(route.possibly_stale);
-        context.output.result(&route, shown)?;
+        context.output.result(&route, policy_text)?;
         warn_of_unsupported(context, &args.service).await;
         return Ok(());
     }
+
     let edit = |current: &Route| ServiceShift {
         policy: Some(args.settings.applied_to(route::policy(current))),
         ..ServiceShift::new(&args.service, ShiftTarget::Keep)
@@ -151,18 +152,24 @@ async fn warn_of_unsupported(context: &Context, service: &str) {
 }
 
 fn unsupported(found: &UnsupportedSetting) -> String {
-    let (setting, callers, kind) = (&found.setting, found.callers, &found.kind);
-    let (names, reason) = (found.names.join(", "), &found.reason);
+    let UnsupportedSetting {
+        setting,
+        callers,
+        kind,
+        reason,
+        ..
+    } = found;
+    let names = found.names.join(", ");
     format!("{setting} is not obeyed by {kind}: {reason}. Callers ({callers}): {names}")
 }
 
-fn shown(current: &GetRouteResponse) -> String {
+fn policy_text(current: &GetRouteResponse) -> String {
     let mut table = Table::new(&["SETTING", "VALUE", "DEFAULT"]);
-    let defaults = route::of(&Policy::default());
-    let all = route::of(&route::policy(current.route()))
+    let defaults = route::settings(&Policy::default());
+    let settings = route::settings(&route::policy(current.route()))
         .into_iter()
         .zip(defaults);
-    for ((setting, value), (_, default)) in all {
+    for ((setting, value), (_, default)) in settings {
         let style = if value == default { PLAIN } else { NOTICE };
         table.row([
             setting.into(),
@@ -170,7 +177,9 @@ fn shown(current: &GetRouteResponse) -> String {
             Cell::styled(default, FAINT),
         ]);
     }
-    let (service, revision) = (&current.service, current.route_revision);
+
+    let service = &current.service;
+    let revision = current.route_revision;
     format!(
         "{service}: route set by revision {revision}\n{}",
         table.render()
@@ -198,6 +207,7 @@ impl Settings {
         } else {
             current
         };
+
         let on = |asked: Option<OnOff>, now| asked.map_or(now, |asked| asked == OnOff::On);
         let outliers = now.outliers;
         let failures = |EjectAfter(failures)| failures.map(NonZeroU32::get);
@@ -210,12 +220,15 @@ impl Settings {
                 .slow_start
                 .map_or(now.slow_start, |SlowStart(span)| span),
             outliers: OutlierPolicy {
-                enabled: (self.eject_after)
+                enabled: self
+                    .eject_after
                     .map_or(outliers.enabled, |eject_after| eject_after.0.is_some()),
-                consecutive_failures: (self.eject_after)
+                consecutive_failures: self
+                    .eject_after
                     .and_then(failures)
                     .unwrap_or(outliers.consecutive_failures),
-                max_ejected_percent: (self.max_ejected)
+                max_ejected_percent: self
+                    .max_ejected
                     .map_or(outliers.max_ejected_percent, |percent| percent.0),
                 base_ejection: self.ejection.unwrap_or(outliers.base_ejection),
             },
@@ -262,7 +275,9 @@ fn number_or(text: &str, word: &str) -> Result<Option<NonZeroU32>, String> {
     if text == word {
         return Ok(None);
     }
-    (text.parse().map(Some)).map_err(|_| format!("write a positive number, or {word}"))
+    text.parse()
+        .map(Some)
+        .map_err(|_| format!("write a positive number, or {word}"))
 }
 
 impl FromStr for SlowStart {
@@ -319,7 +334,7 @@ mod tests {
             },
         };
         for (from, to) in [(Policy::default(), policy), (policy, Policy::default())] {
-            let flags: Vec<String> = route::of(&to)
+            let flags: Vec<String> = route::settings(&to)
                 .into_iter()
                 .flat_map(|(setting, value)| [format!("--{setting}"), value])
                 .collect();

@@ -62,9 +62,10 @@ pub(crate) async fn run(
     output: Output,
 ) -> Result<(), CliError> {
     queue::start(output.is_json())?;
+
     let client = global.client(format!("trimtab register by {}", default_actor()))?;
-    let instance = client.register(&args.service, &args.group, &args.address);
-    let mut instance = args.instance.apply(instance);
+    let builder = client.register(&args.service, &args.group, &args.address);
+    let mut instance = args.instance.apply(builder);
     if args.instance.id.is_some() {
         // Commands with the same id register the same process.
         instance = instance.process_id(0);
@@ -72,6 +73,7 @@ pub(crate) async fn run(
     if let Some(within) = global.timeout {
         instance = instance.startup_timeout(within);
     }
+
     let starting = instance.start();
     tokio::pin!(starting);
     let registration = match timeout(QUIET_START, &mut starting).await {
@@ -81,8 +83,10 @@ pub(crate) async fn run(
             starting.await?
         }
     };
+
     let stopped = asked_to_stop()?;
     tokio::pin!(stopped);
+
     let registered = Registered {
         service: &args.service,
         group: &args.group,
@@ -98,7 +102,9 @@ pub(crate) async fn run(
     if output.is_attended() {
         output.note("sending keepalives; Ctrl-C deregisters it");
     }
-    let (mut is_away, mut is_drained) = (false, false);
+
+    let mut is_away = false;
+    let mut is_drained = false;
     loop {
         tokio::select! {
             () = &mut stopped => break,
@@ -125,6 +131,7 @@ pub(crate) async fn run(
             }
         }
     }
+
     let wait = global.timeout.unwrap_or(DRAIN_TIMEOUT);
     let drained = registration.drain(wait).await?;
     if !drained.complete {

@@ -85,15 +85,7 @@ enum Outcome {
 }
 
 pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), CliError> {
-    let statuses = if args.services.is_empty() {
-        context.admin.describe_all().await?.services
-    } else {
-        let mut statuses = Vec::with_capacity(args.services.len());
-        for service in &args.services {
-            statuses.push(context.admin.describe(service).await?);
-        }
-        statuses
-    };
+    let statuses = describe(args, context).await?;
     context.note_if_stale(statuses.iter().any(|status| status.possibly_stale));
     if let Some(left) = statuses
         .iter()
@@ -104,8 +96,10 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
         let hint = format!("repeat the command in {}", format_duration(left));
         return Err(CliError::new(ExitCode::Refused, message).hint(hint));
     }
+
     let mut services: Vec<Rerouted> = statuses.iter().filter_map(plan).collect();
     let changed = change_all(args, context, &mut services).await;
+
     let report = Report {
         dry_run: args.record.dry_run,
         services,
@@ -118,6 +112,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     }
     context.output.result(&report, text)?;
     changed?;
+
     let is_open = |rerouted: &&Rerouted| !matches!(rerouted.result, Outcome::Rerouted { .. });
     match report.services.iter().filter(is_open).count() {
         0 => Ok(()),
@@ -126,6 +121,22 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
             format!("services not changed: {}", format_count(open as u64)),
         )),
     }
+}
+
+/// Returns the status of the named services, or of all services if none is named.
+async fn describe(
+    args: &RerouteArgs,
+    context: &Context,
+) -> Result<Vec<DescribeResponse>, CliError> {
+    if args.services.is_empty() {
+        return Ok(context.admin.describe_all().await?.services);
+    }
+
+    let mut statuses = Vec::with_capacity(args.services.len());
+    for service in &args.services {
+        statuses.push(context.admin.describe(service).await?);
+    }
+    Ok(statuses)
 }
 
 /// Makes the planned changes one after the other. Stops at the first error, and marks the services
@@ -141,23 +152,7 @@ async fn change_all(
             continue;
         };
         if ended.is_ok() {
-            let shift = ServiceShift {
-                expected_route_revision: Some(planned.route_revision),
-                policy: Some(route::policy(to)),
-                rules: Some(to.rules.clone()),
-                ..ServiceShift::new(
-                    &planned.service,
-                    ShiftTarget::Weights(to.weights_by_group()),
-                )
-            };
-            let mut options = args.record.options();
-            if options.reason.is_empty() {
-                options.reason = REASON.to_owned();
-            }
-            let answer = context.admin.shift(&[shift], &options).await;
-            ended = answer
-                .map(|_| ())
-                .map_err(|error| change::error(error, &options));
+            ended = change_route(args, context, planned, to).await;
         }
         if ended.is_err() {
             planned.result = Outcome::Unchanged;
@@ -166,23 +161,46 @@ async fn change_all(
     ended.map_err(|failure: CliError| failure.hint("repeat the command for the other services"))
 }
 
+async fn change_route(
+    args: &RerouteArgs,
+    context: &Context,
+    planned: &Rerouted,
+    to: &Route,
+) -> Result<(), CliError> {
+    let target = ShiftTarget::Weights(to.weights_by_group());
+    let shift = ServiceShift {
+        expected_route_revision: Some(planned.route_revision),
+        policy: Some(route::policy(to)),
+        rules: Some(to.rules.clone()),
+        ..ServiceShift::new(&planned.service, target)
+    };
+
+    let mut options = args.record.options();
+    if options.reason.is_empty() {
+        options.reason = REASON.to_owned();
+    }
+
+    match context.admin.shift(&[shift], &options).await {
+        Ok(_) => Ok(()),
+        Err(error) => Err(change::error(error, &options)),
+    }
+}
+
 /// Plans the change of a service. Returns `None` if its route needs no change.
 fn plan(status: &DescribeResponse) -> Option<Rerouted> {
     let lost: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.is_lost).collect();
-    if lost.is_empty() && status.reported_route.is_none() || status.gone_for().is_some() {
+    let is_current = lost.is_empty() && status.reported_route.is_none();
+    if is_current || status.gone_for().is_some() {
         return None;
     }
-    let able = |group: &&GroupStatus| {
-        group.ready > 0
-            && matches!(
-                group.state(),
-                GroupState::Dark | GroupState::Active | GroupState::Standby
-            )
-    };
-    let able = status.groups.iter().filter(able);
-    let ready: BTreeMap<String, u32> = able
+
+    let ready: BTreeMap<String, u32> = status
+        .groups
+        .iter()
+        .filter(|group| can_take_calls(group))
         .map(|group| (group.name.clone(), group.ready))
         .collect();
+
     let mut names = ready.keys();
     let result = match (&status.reported_route, names.next(), names.next()) {
         (Some(reported), ..) => Outcome::Rerouted {
@@ -199,6 +217,7 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
         },
         (None, Some(_), Some(_)) => Outcome::SeveralReady,
     };
+
     Some(Rerouted {
         service: status.service.clone(),
         weights: status.route().weights_by_group(),
@@ -209,35 +228,23 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
     })
 }
 
+fn can_take_calls(group: &GroupStatus) -> bool {
+    group.ready > 0
+        && matches!(
+            group.state(),
+            GroupState::Dark | GroupState::Active | GroupState::Standby
+        )
+}
+
 fn text(report: &Report) -> String {
     let mut table = Table::new(&["SERVICE", "ROUTE", "READY", "RESULT"]);
     let mut choices = String::new();
     for rerouted in &report.services {
-        let ready = rerouted.ready.iter();
-        let ready: Vec<String> = ready
-            .map(|(name, ready)| format!("{name}: {ready}"))
-            .collect();
-        let result = match &rerouted.result {
-            Outcome::Rerouted { to } if report.dry_run => {
-                Cell::styled(format!("would be {}", route_line(to)), GOOD)
-            }
-            Outcome::Rerouted { to } => Cell::styled(format!("now {}", route_line(to)), GOOD),
-            Outcome::SeveralReady => Cell::styled("choose one, see below", NOTICE),
-            Outcome::NoneReady => Cell::styled("no instance is ready: start some", BAD),
-            Outcome::Suspect => {
-                Cell::styled("has suspect instances: try again in a minute", NOTICE)
-            }
-            Outcome::Unchanged => Cell::styled("not changed", BAD),
-        };
         table.row([
             rerouted.service.clone().into(),
             rerouted.route.clone().into(),
-            if ready.is_empty() {
-                NOTHING.into()
-            } else {
-                ready.join(", ").into()
-            },
-            result,
+            ready_cell(&rerouted.ready),
+            result_cell(&rerouted.result, report.dry_run),
         ]);
         if rerouted.result == Outcome::SeveralReady {
             for group in rerouted.ready.keys() {
@@ -246,6 +253,30 @@ fn text(report: &Report) -> String {
         }
     }
     table.render() + &choices
+}
+
+fn ready_cell(ready: &BTreeMap<String, u32>) -> Cell {
+    if ready.is_empty() {
+        return NOTHING.into();
+    }
+    let groups: Vec<String> = ready
+        .iter()
+        .map(|(name, count)| format!("{name}: {count}"))
+        .collect();
+    groups.join(", ").into()
+}
+
+fn result_cell(result: &Outcome, dry_run: bool) -> Cell {
+    match result {
+        Outcome::Rerouted { to } if dry_run => {
+            Cell::styled(format!("would be {}", route_line(to)), GOOD)
+        }
+        Outcome::Rerouted { to } => Cell::styled(format!("now {}", route_line(to)), GOOD),
+        Outcome::SeveralReady => Cell::styled("choose one, see below", NOTICE),
+        Outcome::NoneReady => Cell::styled("no instance is ready: start some", BAD),
+        Outcome::Suspect => Cell::styled("has suspect instances: try again in a minute", NOTICE),
+        Outcome::Unchanged => Cell::styled("not changed", BAD),
+    }
 }
 
 #[cfg(test)]

@@ -51,7 +51,10 @@ fn table(view: &ServiceView) -> String {
         .instances
         .iter()
         .any(|instance| !instance.tls_identity.is_empty());
-    columns.extend(has_tls.then_some("TLS IDENTITY"));
+    if has_tls {
+        columns.push("TLS IDENTITY");
+    }
+
     let mut table = Table::new(&columns);
     for instance in &view.instances {
         let mut row = vec![
@@ -62,10 +65,12 @@ fn table(view: &ServiceView) -> String {
             instance.capacity.to_string().into(),
             status_cell(instance.status()),
         ];
-
-        row.extend(has_tls.then(|| instance.tls_identity.clone().into()));
+        if has_tls {
+            row.push(instance.tls_identity.clone().into());
+        }
         table.row_of(row);
     }
+
     let policy = route::unusual(view.route());
     format!(
         "{}: {}, revision {}, route set by revision {}\n{}{}{}",

@@ -3,8 +3,7 @@
 use clap::Args;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, Undo};
 
-use crate::args::ChangeArgs;
-use crate::args::service_groups;
+use crate::args::{ChangeArgs, service_groups};
 use crate::change;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
@@ -60,35 +59,39 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
         .iter()
         .map(|target| target.service.clone())
         .collect();
+
     let names: Vec<&str> = services.iter().map(String::as_str).collect();
     let expected = args.change.expected_revisions(&names)?;
     for (target, expected) in targets.iter_mut().zip(expected) {
         target.expected_route_revision = expected;
     }
+
     let send = async |options: &ChangeOptions| {
         let outcome = context.admin.rollback(&targets, options).await?;
         for change in &outcome.changes {
             let goes = if outcome.dry_run { "would go" } else { "go" };
-            let (service, route) = (&change.service, route_line(change.after()));
-            let note = format!("the calls to {service} {goes} to {route}");
+            let route = route_line(change.after());
+            let note = format!("the calls to {} {goes} to {route}", change.service);
             context.output.note(&note);
         }
         Ok(outcome)
     };
     let ended = change::routes(context, &args.change, &services, send).await;
 
-    // Also after a wait that has timed out, because a caller that hangs has most open calls.
-    let is_made = ended
-        .as_ref()
-        .err()
-        .is_none_or(|error| error.exit() == ExitCode::WaitTimeout);
+    // Open calls are also reported after a wait that has timed out, because a caller that hangs
+    // has the most of them.
+    let is_made = match &ended {
+        Ok(()) => true,
+        Err(error) => error.exit() == ExitCode::WaitTimeout,
+    };
     if is_made && args.change.waits() {
         warn_of_open_calls(context, &services).await;
     }
     ended
 }
 
-/// The rollback is made, so it is no error if the registry does not answer this in time.
+/// Warns of calls that are still open to groups without weight. The rollback is already made, so
+/// it is no error if the registry does not answer in time.
 async fn warn_of_open_calls(context: &Context, services: &[String]) {
     let admin = context
         .for_next_change()
@@ -109,6 +112,7 @@ fn targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {
         (false, Some(revision)) => Some(Undo::Since(revision)),
         (false, None) => None,
     };
+
     match (args.targets.as_slice(), undo) {
         ([service], undo) if !service.contains('=') => {
             let undo = undo.unwrap_or(Undo::LastGroup);
@@ -118,12 +122,9 @@ fn targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {
             let message = "with --step or --to, name one service and no group";
             Err(CliError::new(ExitCode::Usage, message))
         }
-        (words, None) => {
-            let pairs = service_groups(words)?.into_iter();
-            let group = |group: &str| Undo::Group(group.to_owned());
-            Ok(pairs
-                .map(|(service, name)| RollbackTarget::new(service, group(name)))
-                .collect())
-        }
+        (words, None) => Ok(service_groups(words)?
+            .into_iter()
+            .map(|(service, group)| RollbackTarget::new(service, Undo::Group(group.to_owned())))
+            .collect()),
     }
 }

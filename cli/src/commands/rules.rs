@@ -80,19 +80,23 @@ pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliEr
     if condition.is_none() && !args.clear {
         let route = context.admin.route(&args.service).await?;
         context.note_if_stale(route.possibly_stale);
-        return context.output.result(&route, shown);
+        return context.output.result(&route, rules_text);
     }
+
     let edit = |current: &Route| {
         let rules = match &condition {
             Some(condition) => args.edited(current.rules.clone(), condition),
             None => Vec::new(),
         };
-        if let Some(condition) = condition.as_ref().filter(|_| args.remove)
+
+        if args.remove
+            && let Some(condition) = &condition
             && rules == current.rules
         {
             let warning = format!("{} has no rule for `{condition}`", args.service);
             context.output.warnings(&[warning]);
         }
+
         ServiceShift {
             rules: Some(rules),
             ..ServiceShift::new(&args.service, ShiftTarget::Keep)
@@ -101,8 +105,9 @@ pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliEr
     change::edit(context, &args.change, &args.service, args.retry, edit).await
 }
 
-fn shown(current: &GetRouteResponse) -> String {
-    let (service, route) = (&current.service, current.route());
+fn rules_text(current: &GetRouteResponse) -> String {
+    let service = &current.service;
+    let route = current.route();
     let others = if route.rules.is_empty() {
         "no rules; all"
     } else {
@@ -133,6 +138,7 @@ impl RulesArgs {
         let is_same = |rule: &Rule| rule.condition.as_ref() == Some(condition);
         let position = rules.iter().position(is_same).unwrap_or(rules.len());
         rules.retain(|rule| !is_same(rule));
+
         if let Some(group) = &self.to {
             let rule = Rule {
                 fallback: self.fallback,

@@ -202,6 +202,7 @@ pub(crate) async fn run(
     };
     logging::start(LOG_DEFAULT, format)?;
     let mut plan = args.plan(global, output)?;
+
     let part_of = format!("{}/{}", args.service, args.group);
     let zone = args.instance.zone.as_deref().unwrap_or_default();
     // The relay serves until it is dropped. Most programs do not use it, so it must never prevent
@@ -213,6 +214,7 @@ pub(crate) async fn run(
             .add_variables(relay.iter().map(XdsRelay::variable)),
         Err(error) => tracing::info!(?error, "the program gets no bootstrap for xDS"),
     }
+
     supervise(plan).await?.conclude()
 }
 
@@ -230,21 +232,28 @@ impl RunArgs {
             output.warn(&warning);
         }
         let address = parsed.to_string();
+
         let flags = &self.instance;
-        let own = global.credentials()?.filter(|_| flags.serves_tls);
-        if flags.serves_tls && own.is_none() {
+        let credentials = global.credentials()?;
+        let served = if flags.serves_tls { credentials } else { None };
+        if flags.serves_tls && served.is_none() {
             let message = "--serves-tls needs the certificate of the instance: --tls DIR";
             return Err(invalid(message.to_owned()));
         }
-        let check = Check::parse(&self.checks.check, &address, own.as_ref()).map_err(invalid)?;
+        let check = Check::parse(&self.checks.check, &address, served.as_ref()).map_err(invalid)?;
+
         flags.check(&self.service, &self.group).map_err(invalid)?;
         let id = flags.id.clone().unwrap_or_else(|| address.clone());
         let program = Program::find(&self.program, self.environment(&id, &address, global))?;
+
         let client = global.client(format!("trimtab run by {}", default_actor()))?;
         let mut instance = client.register(&self.service, &self.group, &address);
-        if let Some(path) = check.path().filter(|_| flags.metrics.is_some()) {
+        if flags.metrics.is_some()
+            && let Some(path) = check.path()
+        {
             instance = instance.metadata(metrics_endpoint::PROBES_KEY, path);
         }
+
         Ok(Plan {
             program,
             address: parsed,
@@ -278,6 +287,7 @@ impl RunArgs {
             Some(timeout) => timeout,
             None => global.timeout.unwrap_or(DRAIN_TIMEOUT) + delay.unwrap_or_default(),
         };
+
         Ok(Rules {
             is_port_open: false,
             start_within: self.checks.start_timeout,

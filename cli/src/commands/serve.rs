@@ -77,14 +77,17 @@ pub(crate) async fn run(
     output: Output,
 ) -> Result<(), CliError> {
     logging::start(LOG_DEFAULT, command.log_format)?;
-    let invalid =
-        |error: &dyn std::error::Error| CliError::new(ExitCode::InvalidArgument, told(error));
+
+    let invalid = |error: &dyn std::error::Error| {
+        CliError::new(ExitCode::InvalidArgument, with_causes(error))
+    };
     let settings = ServeArgs {
         tls: global.tls_dir().map(Into::into),
         ..command.settings.clone()
     };
     let mut config = settings.resolve().map_err(|error| invalid(&error))?;
     config.dropped_log_lines = queue::dropped_lines();
+
     let mut stdin = command.until_stdin_closes.then(stdin_lines);
     let asked = replica_asked_to_stop()?;
     let mut stop = pin!(async {
@@ -93,37 +96,43 @@ pub(crate) async fn run(
             () = closed(&mut stdin) => Ok(()),
         }
     });
+
     while run_replica(config.clone(), stop.as_mut(), output).await? {}
     Ok(())
 }
 
-/// Runs a replica until it ends. Returns true if it must start again, because it stepped back and
-/// returns to an older cluster.
+/// Runs a replica until it ends. Returns true if it must start again, because it gave up its
+/// new registry and returns to an older cluster.
 async fn run_replica(
     config: Config,
     mut stop: Pin<&mut impl Future<Output = io::Result<()>>>,
     output: Output,
 ) -> Result<bool, CliError> {
-    let failed = |error: &dyn std::error::Error| CliError::new(ExitCode::Failed, told(error));
-    let (replica, data_dir) = (config.id, config.data_dir.display().to_string());
-    // With an empty data directory, it may wait for the other replicas.
+    let failed =
+        |error: &dyn std::error::Error| CliError::new(ExitCode::Failed, with_causes(error));
+    let replica = config.id;
+    let data_dir = config.data_dir.display().to_string();
+
+    // With an empty data directory, the start may wait for the other replicas.
     let node = tokio::select! {
         started = Node::start(config) => started.map_err(|error| failed(&error))?,
         asked = stop.as_mut() => return Ok(asked.map(|()| false)?),
     };
-    let doors = node.listeners();
+
+    let listeners = node.listeners();
     let ready = Ready {
         replica,
         address: node.address().to_string(),
         data_dir,
-        xds: doors.xds,
-        dns: doors.dns,
-        eureka: doors.eureka,
-        http: doors.http,
+        xds: listeners.xds,
+        dns: listeners.dns,
+        eureka: listeners.eureka,
+        http: listeners.http,
     };
+
     let ended = tokio::select! {
         failed = serve(&node, &ready, output) => failed.map(|()| false),
-        () = node.stepped_back() => Ok(true),
+        () = node.must_rejoin() => Ok(true),
         asked = stop => asked.map(|()| false).map_err(CliError::from),
     };
     node.shutdown().await;
@@ -134,6 +143,7 @@ async fn run_replica(
 async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliError> {
     let fatal = |reason: String| CliError::new(ExitCode::Failed, reason);
     node.ready().await.map_err(fatal)?;
+
     output.line(ready, |ready| {
         let named = [
             ("xDS", ready.xds),
@@ -141,7 +151,7 @@ async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliErro
             ("Eureka", ready.eureka),
             ("HTTP", ready.http),
         ];
-        let doors = named.map(|(name, address)| match address {
+        let listeners = named.map(|(name, address)| match address {
             Some(address) => format!(", {name} on {address}"),
             None => String::new(),
         });
@@ -149,10 +159,11 @@ async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliErro
             "trimtab replica {} ready on {}{}, data in {}\n",
             ready.replica,
             ready.address,
-            doors.concat(),
+            listeners.concat(),
             ready.data_dir
         )
     })?;
+
     Err(fatal(node.failed().await))
 }
 
@@ -165,7 +176,7 @@ async fn closed(stdin: &mut Option<mpsc::Receiver<String>>) {
 }
 
 /// Formats an error and its causes as one line.
-fn told(error: &dyn std::error::Error) -> String {
+fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

@@ -68,6 +68,7 @@ fn weights(shares: &[GroupShare]) -> Result<BTreeMap<String, u32>, CliError> {
             return Err(invalid(format!("group {group} is given two shares")));
         }
     }
+
     let sum: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
     if sum != u64::from(WHOLE) {
         let sum = Percent::from_basis_points(u32::try_from(sum).unwrap_or(u32::MAX));

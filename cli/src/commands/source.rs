@@ -90,12 +90,11 @@ struct SourceChangeArgs {
 }
 
 fn parse_namespace(text: &str) -> Result<(String, String), &'static str> {
-    let of_link = text
-        .starts_with(link::PREFIX)
-        .then_some((text, link::NAMESPACE));
-    let parts = text.split_once('/').or(of_link);
-    let parts = parts.map(|(source, namespace)| (source.to_owned(), namespace.to_owned()));
-    parts.ok_or("write SOURCE/NAMESPACE. `trimtab source list` shows the sources")
+    match text.split_once('/') {
+        Some((source, namespace)) => Ok((source.to_owned(), namespace.to_owned())),
+        None if text.starts_with(link::PREFIX) => Ok((text.to_owned(), link::NAMESPACE.to_owned())),
+        None => Err("write SOURCE/NAMESPACE. `trimtab source list` shows the sources"),
+    }
 }
 
 impl NamespaceArgs {
@@ -141,13 +140,10 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
         Verb::Remove(args) => {
             let options = args.change.options(args.force);
             // An empty namespace, as from an unset variable, must not mean all.
-            let parts = args
-                .source
-                .split_once('/')
-                .filter(|(_, namespace)| !namespace.is_empty());
-            let (source, namespace) = parts.map_or((&*args.source, None), |(source, namespace)| {
-                (source, Some(namespace))
-            });
+            let (source, namespace) = match args.source.split_once('/') {
+                Some((source, namespace)) if !namespace.is_empty() => (source, Some(namespace)),
+                _ => (args.source.as_str(), None),
+            };
             let answer = admin.remove_source(source, namespace, &options).await;
             let subject = format!(
                 "source {} has no instances until it sends them",
@@ -156,10 +152,13 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
             (options, answer, subject)
         }
     };
+
     let answer = answer.map_err(|error| change::error(error, &options))?;
-    (context.output).result(&answer, |answer| sentence(&subject, answer))?;
+    context
+        .output
+        .result(&answer, |answer| sentence(&subject, answer))?;
     if answer.dry_run {
-        context.output.note("dry run: nothing was changed");
+        context.output.note(change::DRY_RUN);
     }
     Ok(())
 }
@@ -174,33 +173,38 @@ fn sentence(subject: &str, answer: &SourceChange) -> String {
 }
 
 fn list(answer: &ListSourcesResponse) -> String {
-    let mut text = String::new();
-    if answer.sources.is_empty() {
-        text.push_str("no source is connected or has instances\n");
-    } else {
-        let mut table = Table::new(&["SOURCE", "INSTANCES", "CURRENT AS OF", "ACTIVE", "STANDBY"]);
-        for source in &answer.sources {
-            table.row([
-                source.name.clone().into(),
-                source.instances.to_string().into(),
-                current_as_of(source).into(),
-                or_dash(source.active.clone()).into(),
-                or_dash(source.standby.join(", ")).into(),
-            ]);
-        }
-        text.push_str(&table.render());
+    source_table(&answer.sources) + &problems(&answer.sources) + &allowed_table(&answer.allowed)
+}
+
+fn source_table(sources: &[SourceStatus]) -> String {
+    if sources.is_empty() {
+        return "no source is connected or has instances\n".to_owned();
     }
-    for source in answer
-        .sources
-        .iter()
-        .filter(|source| !source.problem.is_empty())
-    {
-        let (name, problem) = (&source.name, &source.problem);
+
+    let mut table = Table::new(&["SOURCE", "INSTANCES", "CURRENT AS OF", "ACTIVE", "STANDBY"]);
+    for source in sources {
+        table.row([
+            source.name.clone().into(),
+            source.instances.to_string().into(),
+            current_as_of(source).into(),
+            or_dash(source.active.clone()).into(),
+            or_dash(source.standby.join(", ")).into(),
+        ]);
+    }
+    table.render()
+}
+
+/// Lists the sources and the namespaces whose instances may be outdated.
+fn problems(sources: &[SourceStatus]) -> String {
+    let mut text = String::new();
+    for source in sources.iter().filter(|source| !source.problem.is_empty()) {
+        let SourceStatus { name, problem, .. } = source;
         text.push_str(&format!(
             "\nsource {name} does not know its instances: {problem}\n"
         ));
     }
-    for source in &answer.sources {
+
+    for source in sources {
         for namespace in &source.silent_namespaces {
             let problem = match namespace.problem.as_str() {
                 "" => "the sync does not watch it",
@@ -212,17 +216,26 @@ fn list(answer: &ListSourcesResponse) -> String {
             ));
         }
     }
-    if !answer.allowed.is_empty() {
-        let mut table = Table::new(&["SERVICE", "ALLOWED"]);
-        for of_service in answer.allowed.chunk_by(|a, b| a.service == b.service) {
-            let names = of_service.iter();
-            let names = names.map(|allowed| format!("{}/{}", allowed.source, allowed.namespace));
-            let names = names.collect::<Vec<_>>().join(", ");
-            table.row([of_service[0].service.clone().into(), names.into()]);
-        }
-        text.push_str(&format!("\n{}", table.render()));
-    }
     text
+}
+
+fn allowed_table(allowed: &[AllowedNamespace]) -> String {
+    if allowed.is_empty() {
+        return String::new();
+    }
+
+    let mut table = Table::new(&["SERVICE", "ALLOWED"]);
+    for namespaces in allowed.chunk_by(|a, b| a.service == b.service) {
+        let names: Vec<String> = namespaces
+            .iter()
+            .map(|allowed| format!("{}/{}", allowed.source, allowed.namespace))
+            .collect();
+        table.row([
+            namespaces[0].service.clone().into(),
+            names.join(", ").into(),
+        ]);
+    }
+    format!("\n{}", table.render())
 }
 
 /// A new leader does not know how long a source without a stream has been silent.

@@ -68,26 +68,27 @@ enum Shown {
 }
 
 pub(crate) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
-    let look = async |admin: &AdminClient| look(args, admin).await;
+    let fetch = async |admin: &AdminClient| fetch(args, admin).await;
     let text = |shown: &Shown| shown.text(args.all, context.uses_tls);
     if args.watch {
-        return repeat::every_second(context, look, text).await;
+        return repeat::every_second(context, fetch, text).await;
     }
-    let shown = look(&context.admin).await?;
+
+    let shown = fetch(&context.admin).await?;
     context.output.result(&shown, text)?;
-    match shown.alarms() {
-        alarms if args.check && alarms > 0 => {
-            let alarms = format!("alarms: {}", format_count(alarms as u64));
-            Err(CliError::new(ExitCode::Alarm, alarms))
-        }
-        _ => Ok(()),
+
+    let alarms = shown.alarms();
+    if args.check && alarms > 0 {
+        let message = format!("alarms: {}", format_count(alarms as u64));
+        return Err(CliError::new(ExitCode::Alarm, message));
     }
+    Ok(())
 }
 
-async fn look(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
+async fn fetch(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
     Ok(match &args.service {
         Some(service) => Shown::Service(Box::new(admin.describe(service).await?)),
-        None => Shown::All(Listing::of(admin.describe_all().await?, args.all)),
+        None => Shown::All(Listing::new(admin.describe_all().await?, args.all)),
     })
 }
 
@@ -111,10 +112,8 @@ impl Shown {
 
 /// Shows the state of a rollout after `indent`, with the command that shows the rest.
 fn rollout_line(indent: &str, rollout: &Rollout) -> String {
-    let (label, style) = (
-        format!("{indent}{}:", rollout::noun(rollout)),
-        rollout::style(rollout),
-    );
+    let label = format!("{indent}{}:", rollout::noun(rollout));
+    let style = rollout::style(rollout);
     let text = format!("{}. See", rollout::summary(rollout));
     let command = format!("trimtab rollout status {}", rollout::service(rollout));
     with_command(&label, style, &text, &command)
@@ -130,7 +129,8 @@ fn callers_cell(confirmed: u32, callers: u32) -> Cell {
     Cell::styled(text, style)
 }
 
-/// Calls a second, as the console shows them. A caller may report nothing, so no call is not 0.
+/// Shows the calls per second, as the console does. Without calls it shows a dash and not 0,
+/// because a caller may report nothing.
 fn rate_cell(calls: u64, window: Option<Duration>) -> Cell {
     match window.filter(|window| calls > 0 && !window.is_zero()) {
         Some(window) => format_rate(calls as f64 / window.as_secs_f64()).into(),

@@ -47,6 +47,7 @@ pub(crate) async fn run(args: &SwitchArgs, context: &Context) -> Result<(), CliE
     let targets = service_groups(&args.targets)?;
     let services: Vec<&str> = targets.iter().map(|(service, _)| *service).collect();
     let expected = args.change.expected_revisions(&services)?;
+
     let shifts: Vec<ServiceShift> = targets
         .iter()
         .zip(expected)

@@ -19,7 +19,7 @@ use crate::output::format::{format_count, format_duration};
 use crate::output::table::Table;
 
 /// The interval between checks whether the instances are gone.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The interval between requests while the group is still in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -99,7 +99,9 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
         ignore_alarms: args.ignore_alarms,
         expected_route_revision: args.change.expected_revision(&args.service)?,
     };
-    let (started, mut waited) = (Instant::now(), Duration::ZERO);
+
+    let started = Instant::now();
+    let mut waited = Duration::ZERO;
     let send = async |options: &ChangeOptions| {
         let outcome = send_when_unused(args, context, &request, options).await;
         waited = started.elapsed();
@@ -109,6 +111,7 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
         sentence(args, outcome)
     })
     .await?;
+
     if !made.waits {
         return Ok(());
     }
@@ -126,7 +129,8 @@ async fn send_when_unused(
 ) -> Result<TeardownResponse, Error> {
     let waits = args.change.waits();
     let mut extra = args.quiet.unwrap_or(QUIET_DEFAULT);
-    let mut is_told = false;
+    let mut is_first_refusal = true;
+
     loop {
         let reason = match context.admin.teardown(request, options).await {
             Err(Error::NotReady(reason)) => reason,
@@ -136,24 +140,26 @@ async fn send_when_unused(
             // All checks of a teardown have the same exit code.
             return Err(Error::Refused(reason));
         }
-        if !std::mem::replace(&mut is_told, true) {
+
+        if is_first_refusal {
+            is_first_refusal = false;
             context.output.note(&format!("waiting: {reason}"));
-            let status = context
-                .admin
-                .describe(&args.service)
-                .await
-                .unwrap_or_default();
-            let profiles = status
-                .third_party_callers
-                .iter()
-                .filter_map(|caller| caller.profile);
-            let seconds = profiles
-                .map(|profile| profile.confirms_within_seconds)
-                .max();
-            extra = extra.saturating_add(Duration::from_secs(seconds.unwrap_or_default().into()));
+            extra = extra.saturating_add(slowest_confirmation(context, &args.service).await);
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Returns the longest time that a third-party caller of the service can need to confirm a route.
+async fn slowest_confirmation(context: &Context, service: &str) -> Duration {
+    let status = context.admin.describe(service).await.unwrap_or_default();
+    let seconds = status
+        .third_party_callers
+        .iter()
+        .filter_map(|caller| caller.profile)
+        .map(|profile| profile.confirms_within_seconds)
+        .max();
+    Duration::from_secs(seconds.unwrap_or_default().into())
 }
 
 /// Waits until the registry has deleted the group, or only Pods and Eureka instances without calls
@@ -170,6 +176,7 @@ async fn for_retirement(
     let mut in_flight = 0;
     let extra = waited.saturating_add(args.end_streams_after.unwrap_or_default());
     let time_left = || context.wait_left_beyond(extra);
+
     loop {
         match context.admin.describe(&args.service).await {
             // A replica without a leader may not know the group yet.
@@ -181,11 +188,12 @@ async fn for_retirement(
                 in_flight = group.map_or(0, |group| group.in_flight);
                 remaining = status.instances;
                 remaining.retain(|detail| detail.instance().group == args.group);
+
                 let is_over = |time| sent.elapsed() >= waited.saturating_add(time);
                 let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(is_over);
                 let cannot_be_stopped = remaining
                     .iter()
-                    .all(|detail| detail.origin.is_some() || is_of_eureka(detail));
+                    .all(|detail| detail.origin.is_some() || is_eureka_instance(detail));
                 complete = is_gone || (is_retiring && cannot_be_stopped && is_unused);
             }
             // The service was deleted with its only group.
@@ -199,6 +207,7 @@ async fn for_retirement(
         if complete || time_left().is_zero() {
             break;
         }
+
         context.output.progress(&format!(
             "{} of {} still there, {} calls in flight, after {}",
             instances(remaining.len()),
@@ -206,8 +215,9 @@ async fn for_retirement(
             format_count(in_flight),
             format_duration(sent.elapsed())
         ));
-        sleep(LOOK_INTERVAL.min(time_left())).await;
+        sleep(POLL_INTERVAL.min(time_left())).await;
     }
+
     context.output.clear_progress();
     Ok(Retirement {
         complete,
@@ -221,84 +231,84 @@ impl Retirement {
     fn conclude(&self, args: &TeardownArgs, context: &Context) -> Result<(), CliError> {
         let elapsed = format_duration(Duration::from_micros((self.elapsed_ms * 1_000.0) as u64));
         if self.complete {
-            let text = if self.remaining.is_empty() {
-                format!("{} is gone after {elapsed}", args.group)
-            } else if self.remaining.iter().any(is_of_eureka) {
-                format!(
-                    "{} gets no new calls after {elapsed}. Its instances still run. Stop them yourself:\n{}",
-                    args.group,
-                    remaining_table(&self.remaining)
-                )
-            } else {
-                format!(
-                    "{} gets no new calls, and has {} in flight after {elapsed}. Its Pods still run. To delete them:{}",
-                    args.group,
-                    format_count(self.in_flight),
-                    delete_commands(&self.remaining)
-                )
-            };
+            let text = self.success_text(&args.group, &elapsed);
             context.output.ended("retirement", self, &text);
             return Ok(());
         }
+
         if !self.remaining.is_empty() {
             context.output.note(&remaining_table(&self.remaining));
         }
-        Err(CliError::new(
-            ExitCode::WaitTimeout,
+        let remaining = instances(self.remaining.len());
+        let message = format!("{remaining} of {} still there after {elapsed}", args.group);
+        Err(CliError::new(ExitCode::WaitTimeout, message)
+            .hint("they continue to drain. Wait longer with --timeout")
+            .report("retirement", self))
+    }
+
+    /// Says that the group is gone, or how to stop the instances that Trimtab cannot stop.
+    fn success_text(&self, group: &str, elapsed: &str) -> String {
+        if self.remaining.is_empty() {
+            format!("{group} is gone after {elapsed}")
+        } else if self.remaining.iter().any(is_eureka_instance) {
             format!(
-                "{} of {} still there after {elapsed}",
-                instances(self.remaining.len()),
-                args.group
-            ),
-        )
-        .hint("they continue to drain. Wait longer with --timeout")
-        .report("retirement", self))
+                "{group} gets no new calls after {elapsed}. Its instances still run. Stop them yourself:\n{}",
+                remaining_table(&self.remaining)
+            )
+        } else {
+            format!(
+                "{group} gets no new calls, and has {} in flight after {elapsed}. Its Pods still run. To delete them:{}",
+                format_count(self.in_flight),
+                delete_commands(&self.remaining)
+            )
+        }
     }
 }
 
-fn is_of_eureka(detail: &InstanceDetail) -> bool {
+fn is_eureka_instance(detail: &InstanceDetail) -> bool {
     detail.instance().metadata.contains_key(eureka::ID_KEY)
 }
 
 /// One line for each workload of these instances.
 fn delete_commands(remaining: &[InstanceDetail]) -> String {
-    let origins = remaining.iter().filter_map(|detail| detail.origin.as_ref());
-    let lines = origins.map(|origin| {
-        // A Rollout also runs the release that gets the calls.
-        if origin.workload.starts_with("rollout/") {
-            return format!(
+    let mut lines = BTreeSet::new();
+    for origin in remaining.iter().filter_map(|detail| detail.origin.as_ref()) {
+        // An Argo Rollout must not be deleted, because it also runs the release that gets the
+        // calls.
+        let line = if origin.workload.starts_with("rollout/") {
+            format!(
                 "\n  # no command: Argo removes these Pods. Keep {}",
                 origin.workload
-            );
-        }
-        format!(
-            "\n  kubectl delete {} --namespace {}    # source {}",
-            origin.workload, origin.namespace, origin.source
-        )
-    });
-    lines.collect::<BTreeSet<_>>().into_iter().collect()
+            )
+        } else {
+            format!(
+                "\n  kubectl delete {} --namespace {}    # source {}",
+                origin.workload, origin.namespace, origin.source
+            )
+        };
+        lines.insert(line);
+    }
+    lines.into_iter().collect()
 }
 
 fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
-    let told = match (outcome.dry_run, args.end_streams_after) {
+    let verb = match (outcome.dry_run, args.end_streams_after) {
         (true, _) => "would be told",
         (false, Some(_)) => "will be told",
         (false, None) => "told",
     };
     let stopped = match outcome.instances {
         0 => String::new(),
-        count => format!(": {} {told} to stop", instances(count as usize)),
+        count => format!(": {} {verb} to stop", instances(count as usize)),
+    };
+    let state = if outcome.dry_run {
+        "can be torn down"
+    } else {
+        "is being torn down"
     };
     format!(
-        "{} of {} {}{stopped}, revision {}\n",
-        args.group,
-        args.service,
-        if outcome.dry_run {
-            "can be torn down"
-        } else {
-            "is being torn down"
-        },
-        outcome.revision
+        "{} of {} {state}{stopped}, revision {}\n",
+        args.group, args.service, outcome.revision
     )
 }
 

@@ -14,7 +14,7 @@ use crate::error::{CliError, ExitCode};
 use crate::output::format::format_duration;
 
 /// The interval between checks.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) const EXAMPLES: &str = "\
 For deploy scripts, after the instances of a release were started. Ends with exit code 12 if they
@@ -46,9 +46,12 @@ struct Readiness<'a> {
 }
 
 pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
-    let (output, started) = (context.output, Instant::now());
-    let (mut ready, mut unheard) = (None, None);
+    let output = context.output;
+    let started = Instant::now();
+    let mut ready = None;
+    let mut last_error = None;
     let mut possibly_stale = false;
+
     loop {
         let is_over = context.wait_left().is_zero();
         match context.admin.resolve(&args.service, false).await {
@@ -56,14 +59,18 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
                 ready = Some(ready_in(&view, &args.group));
                 possibly_stale = view.possibly_stale;
             }
-            Err(Error::NotFound(_)) => (ready, possibly_stale) = (Some(0), false),
+            Err(Error::NotFound(_)) => {
+                ready = Some(0);
+                possibly_stale = false;
+            }
             Err(error) if !error.is_transient() => return Err(error.into()),
             // The last error of a replica is more useful than the timeout.
             Err(error) if is_over && ready.is_none() => {
-                return Err(unheard.unwrap_or(error).into());
+                return Err(last_error.unwrap_or(error).into());
             }
-            Err(error) => unheard = Some(error),
+            Err(error) => last_error = Some(error),
         }
+
         let now = Readiness {
             service: &args.service,
             group: &args.group,
@@ -83,14 +90,15 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             let hint = format!("`trimtab resolve {}` lists its instances", args.service);
             return Err(CliError::new(ExitCode::NotReady, message).hint(hint));
         }
+
         output.progress(&format!("{sentence}, waiting for {}", args.ready));
-        sleep(LOOK_INTERVAL.min(context.wait_left())).await;
+        sleep(POLL_INTERVAL.min(context.wait_left())).await;
     }
 }
 
 fn ready_in(view: &ServiceView, group: &str) -> u32 {
-    let instances = view.instances.iter();
-    let ready = instances
-        .filter(|instance| instance.group == group && instance.status() == InstanceStatus::Ready);
-    ready.count() as u32
+    view.instances
+        .iter()
+        .filter(|instance| instance.group == group && instance.status() == InstanceStatus::Ready)
+        .count() as u32
 }

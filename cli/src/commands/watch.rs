@@ -68,24 +68,25 @@ fn view_line(view: &ServiceView) -> String {
         .groups
         .iter()
         .map(|group| {
-            let mut all = view
-                .instances
-                .iter()
-                .filter(|instance| instance.group == group.name);
-            let instances = all.clone().count();
-            let ready = all
-                .by_ref()
-                .filter(|instance| instance.status() == InstanceStatus::Ready);
-            format!(
-                "{} {} {}/{instances} ready",
-                group.name,
-                group.state(),
-                ready.count()
-            )
+            let members = || {
+                view.instances
+                    .iter()
+                    .filter(|instance| instance.group == group.name)
+            };
+            let instances = members().count();
+            let ready = members()
+                .filter(|instance| instance.status() == InstanceStatus::Ready)
+                .count();
+            format!("{} {} {ready}/{instances} ready", group.name, group.state())
         })
         .collect();
-    let rules = view.route().rules.iter();
-    let rules: String = rules.map(|rule| format!("; rule {rule}")).collect();
+
+    let rules: String = view
+        .route()
+        .rules
+        .iter()
+        .map(|rule| format!("; rule {rule}"))
+        .collect();
     let policy = route::unusual(view.route());
     format!(
         "{}  {}: {}; {}{rules}{}\n",

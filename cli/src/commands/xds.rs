@@ -91,7 +91,7 @@ struct Node<'a> {
     zone: &'a str,
 }
 
-/// The registry would ignore a value that is not valid.
+/// Validates `--part-of`, because the registry would ignore a value that is not valid.
 fn part_of(text: &str) -> Result<String, &'static str> {
     let is_name = |name: &str| {
         let signs = ['.', '_', '-'];
@@ -101,6 +101,7 @@ fn part_of(text: &str) -> Result<String, &'static str> {
                 .chars()
                 .all(|letter| letter.is_ascii_alphanumeric() || signs.contains(&letter))
     };
+
     let service = text.split('/').next().unwrap_or_default();
     if !text.splitn(2, '/').all(is_name) {
         Err(
@@ -123,9 +124,10 @@ pub(crate) async fn run(
         let cause = "--listen and the other options for Envoy do not apply to gRPC clients";
         return Err(CliError::new(ExitCode::InvalidArgument, cause).hint("add --for envoy"));
     }
-    let tls = Files::of(global, args.envoy.secrets.as_deref())?;
+
+    let tls = Files::from_flags(global, args.envoy.secrets.as_deref())?;
     let servers = match args.servers.as_slice() {
-        [] => Servers::of_replicas(context).await?,
+        [] => Servers::from_replicas(context).await?,
         named => Servers::parse(named)?,
     };
     let node = Node {
@@ -136,6 +138,7 @@ pub(crate) async fn run(
             .unwrap_or_else(|| "unnamed".to_owned()),
         zone: &args.zone,
     };
+
     let mut bootstrap = match args.reader {
         Reader::Grpc if tls.is_some() && servers.0.len() > 1 => {
             let cause = "with TLS, gRPC clients accept only one name for all replicas";
@@ -153,7 +156,9 @@ pub(crate) async fn run(
             grpc::bootstrap(&node, &servers.target().await?, tls.as_ref(), tls.as_ref())
         }
         Reader::Envoy => {
-            tls.as_ref().map(Files::write_secrets).transpose()?;
+            if let Some(files) = &tls {
+                files.write_secrets()?;
+            }
             envoy::bootstrap(
                 &node,
                 &servers,
@@ -167,9 +172,13 @@ pub(crate) async fn run(
     if let Some(part_of) = &args.part_of {
         bootstrap["node"]["metadata"]["trimtab"]["part_of"] = part_of.as_str().into();
     }
-    for service in args.services.iter().filter(|_| args.reader == Reader::Grpc) {
-        context.output.note(&format!("call it as xds:///{service}"));
+
+    if args.reader == Reader::Grpc {
+        for service in &args.services {
+            context.output.note(&format!("call it as xds:///{service}"));
+        }
     }
+
     // Clients read JSON, so the output is JSON in any format.
     let text = format!("{bootstrap:#}\n");
     let Some(path) = &args.out else {
@@ -191,9 +200,13 @@ pub(crate) fn bootstrap_for_relay(
     zone: &str,
     part_of: &str,
 ) -> Result<serde_json::Value, CliError> {
-    let (id, target) = (id.to_owned(), format!("dns:///{relay}"));
-    let tls = Files::of(global, None)?;
-    let mut bootstrap = grpc::bootstrap(&Node { id, zone }, &target, None, tls.as_ref());
+    let node = Node {
+        id: id.to_owned(),
+        zone,
+    };
+    let target = format!("dns:///{relay}");
+    let tls = Files::from_flags(global, None)?;
+    let mut bootstrap = grpc::bootstrap(&node, &target, None, tls.as_ref());
     bootstrap["node"]["metadata"]["trimtab"]["part_of"] = part_of.into();
     Ok(bootstrap)
 }

@@ -72,11 +72,12 @@ pub(crate) fn author(uses_tls: bool, identity: &str, actor: &str, reason: &str) 
     }
 }
 
-/// The role of an identity that `trimtab cert` issued. Others stay as they are.
+/// Returns the role of an identity that `trimtab cert` issued, and any other identity unchanged.
 fn short_identity(identity: &str) -> &str {
-    let own = identity.strip_prefix("spiffe://");
-    let own = own.and_then(|rest| rest.strip_prefix(TRUST_DOMAIN));
-    own.and_then(|path| path.strip_prefix('/'))
+    identity
+        .strip_prefix("spiffe://")
+        .and_then(|rest| rest.strip_prefix(TRUST_DOMAIN))
+        .and_then(|path| path.strip_prefix('/'))
         .unwrap_or(identity)
 }
 

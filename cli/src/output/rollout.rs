@@ -9,7 +9,7 @@ use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 use crate::output::format::format_seconds;
 use crate::output::table::{BAD, GOOD, NOTICE, PLAIN};
 
-/// Whether it is in one of the states that are ends.
+/// Whether the rollout is in a final state.
 pub(crate) fn has_ended(rollout: &Rollout) -> bool {
     matches!(
         rollout.state(),
@@ -59,9 +59,8 @@ pub(crate) fn state(rollout: &Rollout) -> String {
         Some(share) => format!("at {share}"),
         None => "before its first step".to_owned(),
     };
-    let took = rollout.changed_at().zip(rollout.started_at());
-    let took = took.and_then(|(changed, started)| changed.duration_since(started).ok());
-    let took = format_seconds(took.unwrap_or_default());
+    let took = format_seconds(time_to_last_change(rollout).unwrap_or_default());
+
     match rollout.state() {
         RolloutState::Starting => "waits for its first step".to_owned(),
         RolloutState::Progressing if is_bake(rollout) && !rollout.message.is_empty() => {
@@ -93,10 +92,18 @@ pub(crate) fn state(rollout: &Rollout) -> String {
     }
 }
 
+/// The time from the start of the rollout to its last change.
+fn time_to_last_change(rollout: &Rollout) -> Option<Duration> {
+    rollout
+        .changed_at()?
+        .duration_since(rollout.started_at()?)
+        .ok()
+}
+
 fn next_step(rollout: &Rollout) -> String {
     let index = rollout.step.map_or(0, |step| step as usize + 1);
-    let next = rollout.plan().steps_basis_points.get(index);
-    let next = Percent::from_basis_points(next.copied().unwrap_or(WHOLE));
+    let basis_points = rollout.plan().steps_basis_points.get(index);
+    let next = Percent::from_basis_points(basis_points.copied().unwrap_or(WHOLE));
     match time_left(rollout) {
         Duration::ZERO => format!("next {next}"),
         left => format!("next {next} in {}", format_seconds(left)),
@@ -129,9 +136,12 @@ pub(crate) fn sentence(rollout: &Rollout) -> String {
 
 /// Lists the canaries as `trimtab rollout start` takes them: "cart=v17 catalog=v42".
 pub(crate) fn canaries(rollout: &Rollout) -> String {
-    let targets = rollout.targets.iter();
-    let pairs = targets.map(|target| format!("{}={}", target.service, target.canary));
-    pairs.collect::<Vec<_>>().join(" ")
+    let pairs: Vec<String> = rollout
+        .targets
+        .iter()
+        .map(|target| format!("{}={}", target.service, target.canary))
+        .collect();
+    pairs.join(" ")
 }
 
 /// The first service. Commands accept it for the whole rollout.
@@ -151,5 +161,5 @@ pub(crate) fn release(rollout: &Rollout) -> String {
 /// The index of the step whose check the rollout waits for.
 pub(crate) fn awaited_step(rollout: &Rollout) -> Option<u32> {
     let waits = rollout.state() == RolloutState::Paused && rollout.cause() == RolloutCause::Check;
-    rollout.step.filter(|_| waits)
+    if waits { rollout.step } else { None }
 }

@@ -10,13 +10,21 @@ use trimtab_proto::v1::{DescribeResponse, GroupState, Route, RouteChange};
 use crate::output::rules;
 use crate::output::table::NOTHING;
 
+/// A setting that has different values in two policies.
+#[derive(Debug)]
+pub(crate) struct Difference {
+    pub(crate) setting: &'static str,
+    pub(crate) before: String,
+    pub(crate) after: String,
+}
+
 /// The policy that callers apply for a route.
 pub(crate) fn policy(route: &Route) -> Policy {
     Policy::from(&route.policy.unwrap_or_default())
 }
 
 /// Returns every setting with its value, in the order and with the names of the flags.
-pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 8] {
+pub(crate) fn settings(policy: &Policy) -> [(&'static str, String); 8] {
     let outliers = &policy.outliers;
     let eject_after = if outliers.enabled {
         outliers.consecutive_failures.to_string()
@@ -35,22 +43,28 @@ pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 8] {
     ]
 }
 
-/// Returns the settings that differ. Each has its name, the old value and the new value.
-pub(crate) fn differences(before: &Policy, after: &Policy) -> Vec<(&'static str, String, String)> {
-    let both = of(before).into_iter().zip(of(after));
-    both.filter(|((_, old), (_, new))| old != new)
-        .map(|((setting, old), (_, new))| (setting, old, new))
+/// Returns the settings that differ.
+pub(crate) fn differences(before: &Policy, after: &Policy) -> Vec<Difference> {
+    settings(before)
+        .into_iter()
+        .zip(settings(after))
+        .map(|((setting, before), (_, after))| Difference {
+            setting,
+            before,
+            after,
+        })
+        .filter(|difference| difference.before != difference.after)
         .collect()
 }
 
 /// Lists the settings that differ from the defaults: "prefer-zone on, slow-start 30s". Returns
 /// `None` if there are none.
 pub(crate) fn unusual(route: &Route) -> Option<String> {
-    let differences = differences(&Policy::default(), &policy(route)).into_iter();
-    let said: Vec<String> = differences
-        .map(|(setting, _, value)| format!("{setting} {value}"))
+    let changed: Vec<String> = differences(&Policy::default(), &policy(route))
+        .into_iter()
+        .map(|difference| format!("{} {}", difference.setting, difference.after))
         .collect();
-    (!said.is_empty()).then(|| said.join(", "))
+    (!changed.is_empty()).then(|| changed.join(", "))
 }
 
 /// Formats the route before and after a change, each as one line. A line has the weights, unless
@@ -60,9 +74,12 @@ pub(crate) fn sides(change: &RouteChange) -> (String, String) {
     let Some(before) = &change.before else {
         return (NOTHING.to_owned(), route_line(after));
     };
+
     let differences = differences(&policy(before), &policy(after));
-    let (mut old, mut new) = (Vec::new(), Vec::new());
     let rules = rules::sides(before, after);
+
+    let mut old = Vec::new();
+    let mut new = Vec::new();
     if before.weights != after.weights || (differences.is_empty() && rules.is_none()) {
         old.push(route_line(before));
         new.push(route_line(after));
@@ -71,10 +88,16 @@ pub(crate) fn sides(change: &RouteChange) -> (String, String) {
         old.push(was);
         new.push(is);
     }
-    for (setting, was, is) in differences {
-        old.push(format!("{setting} {was}"));
-        new.push(format!("{setting} {is}"));
+    for Difference {
+        setting,
+        before,
+        after,
+    } in differences
+    {
+        old.push(format!("{setting} {before}"));
+        new.push(format!("{setting} {after}"));
     }
+
     (old.join(", "), new.join(", "))
 }
 

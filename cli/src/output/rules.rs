@@ -15,8 +15,10 @@ pub(crate) fn lines(route: &Route) -> String {
 
 /// The rules of `route` that `other` does not have.
 pub(crate) fn except<'a>(route: &'a Route, other: &'a Route) -> impl Iterator<Item = &'a Rule> {
-    let rules = route.rules.iter();
-    rules.filter(|rule| !other.rules.contains(rule))
+    route
+        .rules
+        .iter()
+        .filter(|rule| !other.rules.contains(rule))
 }
 
 /// Shows the position of each rule before and after a change.
@@ -25,12 +27,14 @@ pub(crate) fn change_table(change: &RouteChange, before: &Route) -> String {
     let mut table = Table::new(&["SERVICE", "RULE", ">BEFORE", ">AFTER"]);
     for rule in after.rules.iter().chain(except(before, after)) {
         let position = |route: &Route| route.rules.iter().position(|other| other == rule);
-        let (old, new) = (position(before), position(after));
+        let old = position(before);
+        let new = position(after);
         let style = match (old, new) {
             (None, _) => GOOD,
             _ if old == new => FAINT,
             _ => NOTICE,
         };
+
         let number = |position: Option<usize>| {
             position.map_or(NOTHING.to_owned(), |position| (position + 1).to_string())
         };
@@ -50,6 +54,7 @@ pub(crate) fn sides(before: &Route, after: &Route) -> Option<(String, String)> {
     if before.rules == after.rules {
         return None;
     }
+
     let only_in = |route, other| {
         let rules: Vec<String> = except(route, other)
             .map(|rule| format!("rule {rule}"))

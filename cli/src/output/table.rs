@@ -59,13 +59,12 @@ impl<T: Into<String>> From<T> for Cell {
 impl Table {
     /// Creates a table. A heading that starts with `>` aligns its column to the right.
     pub(crate) fn new(headings: &[&str]) -> Self {
-        let columns = headings.iter().map(|heading| {
-            heading
-                .strip_prefix('>')
-                .map_or(((*heading).to_owned(), Align::Left), |heading| {
-                    (heading.to_owned(), Align::Right)
-                })
-        });
+        let columns = headings
+            .iter()
+            .map(|heading| match heading.strip_prefix('>') {
+                Some(heading) => (heading.to_owned(), Align::Right),
+                None => ((*heading).to_owned(), Align::Left),
+            });
         Self {
             columns: columns.collect(),
             rows: Vec::new(),
@@ -98,9 +97,10 @@ impl Table {
 
     fn shorten(&mut self, column: usize, least: usize, cut: fn(&str, usize) -> String) {
         let columns = self.columns.len();
-        let cells: usize = (0..columns).map(|column| self.width(column)).sum();
-        let line = cells + GAP.len() * columns.saturating_sub(1);
+        let cells_width: usize = (0..columns).map(|column| self.width(column)).sum();
+        let line = cells_width + GAP.len() * columns.saturating_sub(1);
         let most = (self.width(column) + WIDTH).saturating_sub(line).max(least);
+
         let cells = self.rows.iter_mut().filter_map(|row| row.get_mut(column));
         for cell in cells.filter(|cell| cell.text.chars().count() > most) {
             cell.text = cut(&cell.text, most - 1);
@@ -113,6 +113,7 @@ impl Table {
         let widths: Vec<usize> = (0..self.columns.len())
             .map(|column| self.width(column))
             .collect();
+
         let mut out = String::new();
         let header: Vec<Cell> = self
             .columns
@@ -143,10 +144,12 @@ impl Table {
         let last = row.iter().rposition(|cell| !cell.text.is_empty());
         let used = last.map_or(0, |last| last + 1);
         for (position, cell) in row.iter().take(used).enumerate() {
-            let (width, (_, align)) = match (widths.get(position), self.columns.get(position)) {
-                (Some(width), Some(column)) => (*width, column),
-                _ => break,
+            let (Some(&width), Some((_, align))) =
+                (widths.get(position), self.columns.get(position))
+            else {
+                break;
             };
+
             let padding = " ".repeat(width - cell.text.chars().count().min(width));
             let (before, after) = match align {
                 Align::Right => (padding.as_str(), ""),
@@ -189,6 +192,7 @@ fn wrap<'a>(label: &str, style: Style, words: impl Iterator<Item = &'a str>) -> 
     let indent = label.chars().count() + 1;
     let mut out = format!("{style}{label}{style:#}");
     let mut column = indent - 1;
+
     for word in words {
         let width = word.chars().count();
         if column >= indent && column + 1 + width > WIDTH {

@@ -164,7 +164,7 @@ fn replica_that_lost_its_disk_founds_no_second_registry() {
 }
 
 #[test]
-fn second_registry_steps_back_when_members_of_the_first_return() {
+fn second_registry_is_given_up_when_members_of_the_first_return() {
     let mut grown = Grown::start();
     let history = grown.history(&grown.addresses[0]);
     grown.found_second();

@@ -53,6 +53,7 @@ impl Acks {
         if self.complete {
             return Ok(None);
         }
+
         let started = Instant::now();
         loop {
             if let Some(progress) = self.ask().await? {
@@ -75,6 +76,7 @@ impl Acks {
             Some(answers) => answers,
             None => self.open().await?,
         };
+
         match timeout(SILENCE_MAX, answers.message()).await {
             Ok(Ok(Some(answer))) => {
                 self.answers = Some((answers, connection));
@@ -91,6 +93,7 @@ impl Acks {
             }
             Ok(Ok(None)) | Err(_) => {}
         }
+
         self.cluster.fail_over(connection);
         Ok(None)
     }

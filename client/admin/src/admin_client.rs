@@ -41,7 +41,12 @@ const PAGES_MAX: usize = 200;
 /// - [`Error::NotReady`]: a safety check refused the change, because too few instances are ready or
 ///   a group is still in use.
 /// - [`Error::Conflict`]: another request changed the route or the instance first.
+/// - [`Error::PermissionDenied`]: the role of this client does not allow the request.
+/// - [`Error::Unauthenticated`]: a certificate was refused, or only one side uses TLS.
 /// - [`Error::Unavailable`]: no replica processed the request in time.
+///
+/// [`Error::Deadline`] means that no time was left to send a request: see
+/// [`with_total_deadline`](Self::with_total_deadline).
 ///
 /// After [`Error::UnknownOutcome`], the change may have been made. Send it again with the same
 /// [`request_id`](ChangeOptions::request_id).
@@ -60,8 +65,8 @@ pub struct AdminClient {
 }
 
 impl AdminClient {
-    /// Creates a client. The deadline of a request is [`DEFAULT_DEADLINE`]; 16 seconds for a change
-    /// of the replicas.
+    /// Creates a client. The deadline of a request is [`DEFAULT_DEADLINE`], 5 seconds. That of a
+    /// change of the replicas is 16 seconds.
     pub fn new(cluster: Replicas) -> Self {
         Self {
             cluster,
@@ -73,29 +78,31 @@ impl AdminClient {
         }
     }
 
-    /// Sets actor and reason for changes of the cluster.
+    /// Sets the actor (at most 128 bytes) and the reason (at most 512 bytes) for changes of the
+    /// replicas and for revocations. Other changes take them from their [`ChangeOptions`].
     #[must_use]
     pub fn with_author(mut self, actor: &str, reason: &str) -> Self {
         self.author = (actor.to_owned(), reason.to_owned());
         self
     }
 
-    /// Sets the deadline of changes, if no deadline is set for all requests.
+    /// Sets the deadline of changes, if no deadline is set for all requests. Default: 5 seconds. It
+    /// does not apply to changes of the replicas.
     #[must_use]
     pub fn with_change_deadline(mut self, deadline: Duration) -> Self {
         self.change_deadline = deadline;
         self
     }
 
-    /// Calls `tell` when no replica has answered a change for a second. The change is sent again
+    /// Calls `notify` when no replica has answered a change for a second. The change is sent again
     /// until its deadline.
     #[must_use]
-    pub fn on_retry(mut self, tell: fn(&Error)) -> Self {
-        self.on_retry = tell;
+    pub fn on_retry(mut self, notify: fn(&Error)) -> Self {
+        self.on_retry = notify;
         self
     }
 
-    /// Sets the deadline of each request.
+    /// Sets the deadline of each request, with all its attempts. It replaces a total deadline.
     #[must_use]
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
@@ -103,7 +110,9 @@ impl AdminClient {
         self
     }
 
-    /// Sets a deadline for all requests together, from now on.
+    /// Sets a deadline for all requests together, from now on. A request that begins after it fails
+    /// with [`Error::Deadline`]. It does not end [`acks`](Self::acks), a [`watch`](Self::watch), or
+    /// the download of a snapshot that has begun.
     #[must_use]
     pub fn with_total_deadline(mut self, total: Duration) -> Self {
         self.deadline = Some(total);
@@ -113,7 +122,12 @@ impl AdminClient {
 
     // === changes ===
 
-    /// Changes the routes of services at one revision: all of them or none.
+    /// Changes the routes of 1 to 64 different services at one revision: all of them or none.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`]: a route has changed. [`Error::NotReady`]: a group that gains weight has
+    /// too few ready instances. [`Error::Refused`]: such a group was rolled back, or clearly fails
+    /// more calls. [`AdminClient`] lists the other errors.
     pub async fn shift(
         &self,
         shifts: &[ServiceShift],
@@ -135,6 +149,12 @@ impl AdminClient {
     /// If another request changes a route at the same time, the rollback is sent again until the
     /// deadline. With an expected revision or [`Undo::LastChange`], it is not sent again, because
     /// it would then undo another change.
+    ///
+    /// There must be 1 to 64 targets, each of another service.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: there is nothing to restore, or it is not clear which group is meant.
+    /// [`Error::Conflict`]: a route has changed. [`AdminClient`] lists the other errors.
     pub async fn rollback(
         &self,
         targets: &[RollbackTarget],
@@ -144,6 +164,7 @@ impl AdminClient {
             target.expected_route_revision.is_some() || target.undo == Undo::LastChange
         };
         let insists = !targets.iter().any(is_pinned);
+
         let targets: Vec<_> = targets.iter().map(convert::rollback_to_wire).collect();
         self.change_or_insist("Rollback", options, insists, |channel, options| {
             let request = wire::RollbackRequest {
@@ -156,6 +177,11 @@ impl AdminClient {
     }
 
     /// Tears a group down: asks its instances to shut down.
+    ///
+    /// # Errors
+    /// [`Error::NotReady`]: the group is still in use, and waiting can help. [`Error::Refused`]:
+    /// another check refuses it, for example because the group has weight. [`AdminClient`] lists
+    /// the other errors.
     pub async fn teardown(
         &self,
         teardown: &Teardown,
@@ -173,6 +199,10 @@ impl AdminClient {
     }
 
     /// Drains or undrains an instance, or sets its capacity.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`]: the capacity is above 10,000. Without `force`, a safety check refuses to
+    /// drain the last ready instance of the service. [`AdminClient`] lists the other errors.
     pub async fn adjust_instance(
         &self,
         adjustment: &InstanceAdjustment,
@@ -191,6 +221,10 @@ impl AdminClient {
 
     /// Deletes services that have no instances, with their routes and histories: all or none, at
     /// most 64. Returns the services that were deleted.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: one of the services has instances. A service that is not registered is
+    /// no error. [`AdminClient`] lists the other errors.
     pub async fn forget(
         &self,
         services: &[String],
@@ -208,7 +242,8 @@ impl AdminClient {
         Ok(answer.forgotten)
     }
 
-    /// Waits until all callers of these services have acknowledged a revision.
+    /// Returns a stream that reports how many callers of these 1 to 64 services have acknowledged a
+    /// revision. Nothing is sent before [`Acks::next`].
     pub fn acks(&self, services: &[String], revision: u64) -> Acks {
         Acks::new(
             self.cluster.clone(),
@@ -223,6 +258,9 @@ impl AdminClient {
     // === reads ===
 
     /// The state of a service.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`]: the service is not registered. [`AdminClient`] lists the other errors.
     pub async fn describe(&self, service: &str) -> Result<wire::DescribeResponse, Error> {
         self.read_fresh("Describe", |channel| {
             let request = wire::DescribeRequest {
@@ -233,19 +271,29 @@ impl AdminClient {
         .await
     }
 
-    /// The state of all services.
+    /// The state of all services, without their instances. It reads up to 200 pages of 1,000
+    /// services, each with a request of its own.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors. If one page fails, nothing is returned.
     pub async fn describe_all(&self) -> Result<wire::DescribeAllResponse, Error> {
         let mut all = wire::DescribeAllResponse::default();
         for _ in 0..PAGES_MAX {
-            let after = all.services.last().map(|last| last.service.clone());
-            let after = after.unwrap_or_default();
+            let after = all
+                .services
+                .last()
+                .map(|last| last.service.clone())
+                .unwrap_or_default();
             let page = self
                 .read_fresh("DescribeAll", |channel| {
-                    let (after, limit) = (after.clone(), PAGE_SERVICES);
-                    let request = wire::DescribeAllRequest { after, limit };
+                    let request = wire::DescribeAllRequest {
+                        after: after.clone(),
+                        limit: PAGE_SERVICES,
+                    };
                     async move { routing(channel).describe_all(request).await }
                 })
                 .await?;
+
             all.more = page.more && !page.services.is_empty();
             all.services.extend(page.services);
             all.alarms = page.alarms;
@@ -257,8 +305,11 @@ impl AdminClient {
         Ok(all)
     }
 
-    /// The changes of a service, newest first. Without a limit, these are all changes that the
-    /// registry keeps.
+    /// The last `limit` changes of a service, newest first. With `None` or 0, these are all changes
+    /// that the registry keeps: 100 of the route, and 100 others.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors.
     pub async fn history(
         &self,
         service: &str,
@@ -275,6 +326,9 @@ impl AdminClient {
     }
 
     /// The route of a service and its revision.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`]: the service is not registered. [`AdminClient`] lists the other errors.
     pub async fn route(&self, service: &str) -> Result<wire::GetRouteResponse, Error> {
         self.read_fresh("GetRoute", |channel| {
             let request = wire::GetRouteRequest {
@@ -285,12 +339,17 @@ impl AdminClient {
         .await
     }
 
-    /// All services, sorted by name.
+    /// All services, sorted by name. It reads up to 200 pages of 1,000 services, each with a
+    /// request of its own.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors. If one page fails, nothing is returned.
     pub async fn list_services(&self) -> Result<wire::ListServicesResponse, Error> {
         let mut list = wire::ListServicesResponse::default();
         for _ in 0..PAGES_MAX {
             let after = list.services.last().map(|last| last.service.clone());
             let page = self.service_page(after.unwrap_or_default()).await?;
+
             list.possibly_stale |= page.possibly_stale;
             list.more = page.more && !page.services.is_empty();
             list.services.extend(page.services);
@@ -314,6 +373,10 @@ impl AdminClient {
 
     /// The view of a service that callers receive. With `linearizable`, the view contains every
     /// change that was acknowledged before. A registry without a quorum then does not answer.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`]: the service is not registered. [`Error::Malformed`]: the response has
+    /// no valid view. [`AdminClient`] lists the other errors.
     pub async fn resolve(&self, service: &str, linearizable: bool) -> Result<ServiceView, Error> {
         let answer = self
             .read_fresh("Resolve", |channel| {
@@ -325,6 +388,7 @@ impl AdminClient {
                 async move { discovery(channel).resolve(request).await }
             })
             .await?;
+
         let Some(wire::resolve_response::Result::View(update)) = answer.result else {
             return Err(Error::Malformed(format!("view of {service}")));
         };
@@ -338,7 +402,7 @@ impl AdminClient {
     }
 
     /// Watches the view of a service that callers receive. `name` is the name of this process for
-    /// operators.
+    /// operators, at most 128 bytes. Nothing is sent before [`ServiceWatch::next`].
     pub fn watch(&self, service: &str, name: &str) -> ServiceWatch {
         ServiceWatch::new(
             self.cluster.clone(),
@@ -349,6 +413,9 @@ impl AdminClient {
     }
 
     /// The state of the registry. Each replica reports its own state.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`]: no replica answered. [`AdminClient`] lists the other errors.
     pub async fn cluster_status(&self) -> Result<wire::StatusResponse, Error> {
         self.read_fresh("Status", |channel| async move {
             cluster(channel).status(wire::StatusRequest {}).await
@@ -357,6 +424,9 @@ impl AdminClient {
     }
 
     /// The id of the cluster, which is drawn when a registry is created or restored.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`]: no replica answered. [`AdminClient`] lists the other errors.
     pub async fn cluster_id(&self) -> Result<u64, Error> {
         let replica = self.read("GetReplicaId", |channel| async move {
             cluster(channel)
@@ -369,6 +439,10 @@ impl AdminClient {
     /// Downloads the whole state as a snapshot file. It comes from the first replica whose state a
     /// quorum confirms. With `allow_stale`, it comes from the first replica that answers. The file
     /// records whether a quorum confirmed it.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`]: no replica answered, or there is no quorum and `allow_stale` is not
+    /// set. [`AdminClient`] lists the other errors.
     pub async fn save_snapshot(&self, allow_stale: bool) -> Result<SnapshotDownload, Error> {
         let request = wire::SaveSnapshotRequest { allow_stale };
         let parts = self
@@ -396,16 +470,16 @@ impl AdminClient {
             .await
     }
 
-    /// The time limit of a request: `usual`, unless a deadline was set.
+    /// The time limit of a request: `default`, unless a deadline was set.
     ///
     /// # Errors
     /// [`Error::Deadline`]: no time is left.
     pub(crate) fn time_for(
         &self,
         request: &'static str,
-        usual: Duration,
+        default: Duration,
     ) -> Result<Duration, Error> {
-        let deadline = self.deadline.unwrap_or(usual);
+        let deadline = self.deadline.unwrap_or(default);
         let left = match self.end {
             Some(end) => end.saturating_duration_since(Instant::now()),
             None => deadline,

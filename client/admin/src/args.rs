@@ -139,12 +139,18 @@ impl SignalArgs {
 }
 
 /// Reads a duration such as "500ms", "30s" or "2m".
+///
+/// # Errors
+/// The text is not a duration with a unit. The error is a message for the user.
 pub fn duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text)
         .map_err(|error| format!("{error}; write for example 500ms, 30s or 2m"))
 }
 
 /// Like [`duration`], but the duration must be more than 0.
+///
+/// # Errors
+/// The text is not a duration with a unit, or it is 0. The error is a message for the user.
 pub fn positive_duration(text: &str) -> Result<Duration, String> {
     match duration(text)? {
         Duration::ZERO => Err("it must be more than 0".into()),

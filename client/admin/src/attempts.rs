@@ -28,15 +28,18 @@ impl AdminClient {
         F: FnMut(ReplicaChannel, wire::ChangeOptions) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let (started, within) = (Instant::now(), self.time_for_change(request)?);
+        let started = Instant::now();
+        let within = self.time_for_change(request)?;
         let cluster = self.cluster.clone().persistent(self.on_retry);
-        let now = cluster
+
+        let current = cluster
             .call(request, Retry::ReadOnly, within, |channel| async move {
                 let asked = wire::GetRevisionRequest {};
                 routing(channel).get_revision(asked).await
             })
             .await?;
-        let options = convert::options_to_wire(options, now.revision);
+
+        let options = convert::options_to_wire(options, current.revision);
         let left = within.saturating_sub(started.elapsed());
         cluster
             .call(request, Retry::Idempotent, left, |channel| {
@@ -58,7 +61,9 @@ impl AdminClient {
         F: FnMut(ReplicaChannel, wire::ChangeOptions) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let (started, within) = (Instant::now(), self.time_for_change(request)?);
+        let started = Instant::now();
+        let within = self.time_for_change(request)?;
+
         loop {
             match self.change(request, options, &mut attempt).await {
                 Err(Error::Conflict(reason)) if insists && started.elapsed() < within => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use trimtab_client::policy::Policy;
 use trimtab_proto::v1::Rule;
 
-/// The sum of all weights.
+/// The sum of all weights of a route, in basis points: 100 percent.
 pub const WHOLE_BASIS_POINTS: u32 = 10_000;
 
 /// Options of every change.
@@ -48,9 +48,10 @@ pub enum ShiftTarget {
 /// The share of a canary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CanaryShare {
-    /// In proportion to its ready capacity: one new machine beside 100 equal machines gets 1/101.
+    /// The share is in proportion to the ready capacity of the group, and at most 10 percent. One
+    /// new machine beside 100 equal machines gets 1/101.
     Even,
-    /// A number of basis points.
+    /// The share in basis points, which are parts per 10,000.
     BasisPoints(u32),
 }
 

@@ -8,6 +8,11 @@ use crate::stubs::cluster;
 
 impl AdminClient {
     /// The clients of all replicas, and those that were connected without TLS within the last day.
+    ///
+    /// With `plain_text_only`, it returns only clients without TLS.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors.
     pub async fn clients(&self, plain_text_only: bool) -> Result<wire::ListClientsResponse, Error> {
         self.read("ListClients", |channel| async move {
             let request = wire::ListClientsRequest { plain_text_only };

@@ -45,6 +45,7 @@ pub(crate) fn shift_to_wire(shift: &ServiceShift) -> wire::ServiceShift {
             },
         })),
     };
+
     wire::ServiceShift {
         service: shift.service.clone(),
         target,

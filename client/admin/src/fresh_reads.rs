@@ -55,16 +55,19 @@ impl AdminClient {
         F: FnMut(ReplicaChannel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let (started, within) = (Instant::now(), self.time_for(request, DEFAULT_DEADLINE)?);
+        let started = Instant::now();
+        let within = self.time_for(request, DEFAULT_DEADLINE)?;
         let first = self
             .cluster
             .open(request, Retry::ReadOnly, within, &mut attempt);
         let (mut answer, mut connection) = first.await?;
+
         let within = within.min(started.elapsed() + SEARCH_TIME);
         for _ in 0..SEARCH_ANSWERS {
             if !answer.is_stale() {
                 break;
             }
+
             self.cluster.fail_over(connection);
             let left = within.saturating_sub(started.elapsed());
             match self
@@ -78,6 +81,7 @@ impl AdminClient {
                 Err(_) => break,
             }
         }
+
         Ok(answer)
     }
 }

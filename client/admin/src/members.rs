@@ -22,6 +22,12 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
 impl AdminClient {
     /// Adds the replica at `address` as a learner. It must run with an empty data directory, and
     /// with members of this cluster in `--join` or `--peers`.
+    ///
+    /// `address` is a `host:port`. The default deadline is 16 seconds.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: the replica cannot be added, and the message says what to do.
+    /// [`AdminClient`] lists the other errors.
     pub async fn add_replica(&self, address: &str) -> Result<wire::AddReplicaResponse, Error> {
         let (actor, reason) = self.author.clone();
         let request = wire::AddReplicaRequest {
@@ -29,6 +35,7 @@ impl AdminClient {
             actor,
             reason,
         };
+
         let deadline = self.time_for("AddReplica", MEMBERS_DEADLINE)?;
         self.cluster
             .call("AddReplica", Retry::Idempotent, deadline, |channel| {
@@ -40,6 +47,12 @@ impl AdminClient {
 
     /// Makes a replica a voter as soon as it has caught up. With `replacing`, removes that voter in
     /// the same step.
+    ///
+    /// It asks again every 200 milliseconds until the deadline, by default 16 seconds.
+    ///
+    /// # Errors
+    /// [`Error::NotReady`]: the replica has not caught up by then. [`Error::NotFound`]: there is no
+    /// such replica. [`AdminClient`] lists the other errors.
     pub async fn promote_replica(
         &self,
         id: u64,
@@ -53,14 +66,17 @@ impl AdminClient {
             actor,
             reason,
         };
+
         let deadline = self.time_for("PromoteReplica", MEMBERS_DEADLINE)?;
         let started = Instant::now();
         loop {
             let left = deadline.saturating_sub(started.elapsed());
-            let asked = (self.cluster).call("PromoteReplica", Retry::Idempotent, left, |channel| {
-                let request = request.clone();
-                async move { cluster(channel).promote_replica(request).await }
-            });
+            let asked = self
+                .cluster
+                .call("PromoteReplica", Retry::Idempotent, left, |channel| {
+                    let request = request.clone();
+                    async move { cluster(channel).promote_replica(request).await }
+                });
             match asked.await {
                 Err(Error::NotReady(_)) if started.elapsed() + CATCH_UP_PAUSE < deadline => {
                     sleep(CATCH_UP_PAUSE).await;
@@ -72,6 +88,12 @@ impl AdminClient {
 
     /// Removes a replica. With `force`, it is removed even if too few of the other replicas can be
     /// reached for a quorum.
+    ///
+    /// The default deadline is 16 seconds.
+    ///
+    /// # Errors
+    /// A safety check refuses the change if it would lose the quorum and `force` is not set.
+    /// [`AdminClient`] lists the errors.
     pub async fn remove_replica(
         &self,
         id: u64,
@@ -84,6 +106,7 @@ impl AdminClient {
             actor,
             reason,
         };
+
         let deadline = self.time_for("RemoveReplica", MEMBERS_DEADLINE)?;
         self.cluster
             .call("RemoveReplica", Retry::Idempotent, deadline, |channel| {
@@ -99,7 +122,8 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`Error::Refused`]: the replica does not answer, or votes with its data.
-    /// [`Error::Deadline`]: it has not caught up in time.
+    /// [`Error::Deadline`]: it has not caught up in time, by default within 60 seconds.
+    /// [`AdminClient`] lists the other errors.
     pub async fn readmit_replica(
         &self,
         id: u64,
@@ -112,6 +136,7 @@ impl AdminClient {
             actor,
             reason,
         };
+
         let deadline = self.time_for("ReadmitReplica", MEMBERS_DEADLINE)?;
         self.cluster
             .call("ReadmitReplica", Retry::Idempotent, deadline, |channel| {
@@ -119,6 +144,7 @@ impl AdminClient {
                 async move { cluster(channel).readmit_replica(request).await }
             })
             .await?;
+
         self.until_caught_up(id).await?;
         self.promote_replica(id, None).await
     }
@@ -136,6 +162,7 @@ impl AdminClient {
             }
             sleep(CATCH_UP_PAUSE).await;
         }
+
         Err(Error::Deadline {
             waiting_for: format!("the catch-up of replica {id}"),
             after: deadline,
@@ -143,6 +170,13 @@ impl AdminClient {
     }
 
     /// Transfers the leadership to the replica `to`, or to the replica with the newest log.
+    ///
+    /// It returns when the new leader is elected. The default deadline is 16 seconds.
+    ///
+    /// # Errors
+    /// [`Error::UnknownOutcome`]: the response was lost. Without `to`, check the leader before you
+    /// repeat the request, because it would transfer the leadership again. [`AdminClient`] lists
+    /// the other errors.
     pub async fn transfer_leadership(
         &self,
         to: Option<u64>,
@@ -150,6 +184,7 @@ impl AdminClient {
         let to = to.unwrap_or(0);
         let request = wire::TransferLeadershipRequest { to };
         let deadline = self.time_for("TransferLeadership", MEMBERS_DEADLINE)?;
+
         // Without a target, a repeated request would transfer the leadership twice.
         let repeat = match to {
             0 => Retry::OnlyIfNotSent,

@@ -13,7 +13,7 @@ pub struct Percent {
 }
 
 impl Percent {
-    /// Creates a share from parts per 10,000.
+    /// Creates a share from parts per 10,000. It does not check that they are at most [`WHOLE`].
     pub fn from_basis_points(basis_points: u32) -> Self {
         Self { basis_points }
     }
@@ -27,6 +27,11 @@ impl Percent {
 impl FromStr for Percent {
     type Err = String;
 
+    /// Reads 0 to 100 with at most two decimals, such as `12.5` or `12.5%`.
+    ///
+    /// # Errors
+    /// The text is not such a number. A number between 0 and 1 without `%` is refused too, because
+    /// it could be meant as a fraction. The error is a message for the user.
     fn from_str(text: &str) -> Result<Self, String> {
         match basis_points(text) {
             Some(basis_points @ 1..100) if !text.ends_with('%') => {
@@ -52,6 +57,7 @@ fn basis_points(text: &str) -> Option<u32> {
     if !all_digits(whole) || !all_digits(decimals) || decimals.len() > 2 {
         return None;
     }
+
     let hundredths: u32 = format!("{decimals:0<2}").parse().ok()?;
     whole
         .parse::<u32>()
@@ -62,7 +68,8 @@ fn basis_points(text: &str) -> Option<u32> {
 
 impl fmt::Display for Percent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, hundredths) = (self.basis_points / 100, self.basis_points % 100);
+        let whole = self.basis_points / 100;
+        let hundredths = self.basis_points % 100;
         let text = match (hundredths, hundredths % 10) {
             (0, _) => format!("{whole}%"),
             (_, 0) => format!("{whole}.{}%", hundredths / 10),

@@ -11,11 +11,18 @@ impl AdminClient {
     /// Revokes an identity, for example `spiffe://trimtab/service/cart`. All replicas close its
     /// connections, and refuse new ones. The instances that it registered are removed. If a service
     /// then has no ready instance, this needs `force`.
+    ///
+    /// # Errors
+    /// The registry refuses to revoke the identity of this client or of a member, and a change that
+    /// needs `force`. [`AdminClient`] lists the errors.
     pub async fn revoke(&self, identity: &str, force: bool) -> Result<wire::RevokeResponse, Error> {
         self.set_revoked(identity, false, force).await
     }
 
     /// Accepts a revoked identity again. Returns false if it was not revoked.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors.
     pub async fn restore(&self, identity: &str) -> Result<bool, Error> {
         Ok(self.set_revoked(identity, true, false).await?.changed)
     }
@@ -34,6 +41,7 @@ impl AdminClient {
             reason,
             force,
         };
+
         let deadline = self.time_for("Revoke", self.change_deadline)?;
         self.cluster
             .call("Revoke", Retry::Idempotent, deadline, |channel| {
@@ -44,6 +52,9 @@ impl AdminClient {
     }
 
     /// Returns the revoked identities, sorted.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors.
     pub async fn revoked(&self) -> Result<Vec<wire::Revocation>, Error> {
         let answer = self
             .read("ListRevoked", |channel| async move {

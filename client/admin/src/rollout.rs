@@ -35,7 +35,7 @@ pub struct Plan {
     pub step_time: Option<Duration>,
     /// The minimum time of the bake, 1 s to 24 h. Default: 10 minutes.
     pub bake: Option<Duration>,
-    /// Pause when one of these steps has passed.
+    /// Pause when one of these steps has passed. Each is given by its share, in basis points.
     pub pause_at_basis_points: Vec<u32>,
     /// Pause when any step has passed, with the cause [`Check`](wire::RolloutCause::Check).
     pub pause_for_checks: bool,
@@ -97,6 +97,11 @@ pub enum RolloutKey {
 impl AdminClient {
     /// Starts a rollout, or joins the live rollout of the same canaries. It continues without this
     /// process.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`]: the plan is not valid. [`Error::NotFound`]: a service or a group does
+    /// not exist. [`Error::Refused`]: a canary has all calls or was rolled back, or a service has
+    /// another live rollout. [`AdminClient`] lists the other errors.
     pub async fn start_rollout(
         &self,
         start: &Start,
@@ -117,8 +122,13 @@ impl AdminClient {
 
     /// Pauses, resumes, promotes or aborts a rollout, for all of its services.
     ///
-    /// If another request comes first, an abort without conditions is sent again until the
-    /// deadline, as a rollback is.
+    /// If another request comes first, an abort without `expected_id` and `checked_step` is sent
+    /// again until the deadline, as a rollback is.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`]: the service has no rollout. [`Error::Conflict`]: the rollout does not
+    /// meet a condition of `steering`. [`Error::Refused`]: it has ended. [`AdminClient`] lists the
+    /// other errors.
     pub async fn steer_rollout(
         &self,
         steering: &Steering,
@@ -143,6 +153,9 @@ impl AdminClient {
 
     /// A rollout, with its newest analysis. Unless `possibly_stale` is set, it has every change
     /// that was acknowledged before.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`]: there is no such rollout. [`AdminClient`] lists the other errors.
     pub async fn rollout(&self, key: &RolloutKey) -> Result<wire::GetRolloutResponse, Error> {
         self.read_fresh("GetRollout", |channel| async move {
             rollouts(channel).get_rollout(key.to_wire()).await
@@ -154,6 +167,8 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`Error::Refused`]: the instance names no endpoint, or the endpoint cannot be read.
+    /// [`Error::NotFound`]: the service or the instance does not exist. [`Error::Invalid`]: a
+    /// counter is not valid. [`AdminClient`] lists the other errors.
     pub async fn inspect_metrics(
         &self,
         request: &wire::InspectMetricsRequest,
@@ -170,7 +185,8 @@ impl AdminClient {
     /// Runs each PromQL query of a replica once, for the group of the service with most weight.
     ///
     /// # Errors
-    /// [`Error::PermissionDenied`]: this client may not deploy the service.
+    /// [`Error::PermissionDenied`]: this client may not deploy the service. [`Error::NotFound`]:
+    /// the service does not exist. [`AdminClient`] lists the other errors.
     pub async fn inspect_queries(
         &self,
         service: &str,
@@ -188,6 +204,9 @@ impl AdminClient {
     }
 
     /// The live rollouts and the last 10 ended ones, newest first: of one service, or of all.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors.
     pub async fn list_rollouts(
         &self,
         service: Option<&str>,
@@ -222,8 +241,12 @@ impl Plan {
 
     /// Takes each option from `other` that this plan does not set. Lists are not merged.
     pub fn or(self, other: Plan) -> Plan {
-        fn or<T: Default + PartialEq>(own: T, other: T) -> T {
-            if own == T::default() { other } else { own }
+        fn or<T: Default + PartialEq>(value: T, fallback: T) -> T {
+            if value == T::default() {
+                fallback
+            } else {
+                value
+            }
         }
 
         Plan {

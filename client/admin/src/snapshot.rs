@@ -49,22 +49,25 @@ impl SnapshotDownload {
         }
     }
 
-    /// Returns the next chunk, or `None` after a complete and undamaged file. Do not use the file
-    /// before that.
+    /// Returns the next chunk of at most 1 MiB, or `None` after a complete and undamaged file. Do
+    /// not use the file before that.
     ///
     /// # Errors
-    /// [`Error::Malformed`]: chunks are missing or damaged. [`Error::Deadline`]: no chunk arrived
-    /// in time. Other errors: the stream broke.
+    /// [`Error::Malformed`]: chunks are missing or damaged, or the file has more than 1,025 MiB.
+    /// [`Error::Deadline`]: no chunk arrived within 30 seconds, or within the deadline of the
+    /// client if that is shorter. Other errors: the stream broke.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         if self.received.is_whole {
             return Ok(None);
         }
-        let answer = timeout(self.piece_timeout, self.parts.message()).await;
-        let answer = answer.map_err(|_| Error::Deadline {
-            waiting_for: "the next piece of the snapshot".to_owned(),
-            after: self.piece_timeout,
-        })?;
-        let answer = answer.map_err(|status| Error::from_status(REQUEST, status))?;
+
+        let answer = timeout(self.piece_timeout, self.parts.message())
+            .await
+            .map_err(|_| Error::Deadline {
+                waiting_for: "the next piece of the snapshot".to_owned(),
+                after: self.piece_timeout,
+            })?
+            .map_err(|status| Error::from_status(REQUEST, status))?;
         self.received.take(answer.and_then(|answer| answer.part))
     }
 }

@@ -9,6 +9,9 @@ use crate::stubs::sources;
 
 impl AdminClient {
     /// Returns the sources that have instances or are connected, and the allowed namespaces.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors.
     pub async fn sources(&self) -> Result<wire::ListSourcesResponse, Error> {
         self.read("ListSources", |channel| async move {
             let request = wire::ListSourcesRequest {};
@@ -18,6 +21,9 @@ impl AdminClient {
     }
 
     /// Lets one namespace of a source have instances of a service. The service need not exist.
+    ///
+    /// # Errors
+    /// [`AdminClient`] lists the errors.
     pub async fn allow_source(
         &self,
         namespace: &wire::AllowedNamespace,
@@ -28,6 +34,9 @@ impl AdminClient {
 
     /// Removes the instances that one namespace has of a service, and refuses new ones. If the
     /// service then has no ready instance, this needs `force`.
+    ///
+    /// # Errors
+    /// A safety check refuses a change that needs `force`. [`AdminClient`] lists the errors.
     pub async fn deny_source(
         &self,
         namespace: &wire::AllowedNamespace,
@@ -38,6 +47,10 @@ impl AdminClient {
 
     /// Removes all instances of a source, or of one of its namespaces. If a service then has no
     /// ready instance, this needs `force`.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`]: the registry does not know the source. A safety check refuses a change
+    /// that needs `force`. [`AdminClient`] lists the other errors.
     pub async fn remove_source(
         &self,
         source: &str,

@@ -10,8 +10,8 @@ use tonic::Streaming;
 use trimtab_client_core::watch::protocol::DisconnectReason;
 use trimtab_client_core::watch::reconnect::Reconnect;
 use trimtab_proto::v1 as wire;
-use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::view::ServiceView;
 
 use crate::stubs::discovery;
@@ -117,12 +117,14 @@ impl ServiceWatch {
     /// for 8 seconds at most. Call it before [`Self::next`].
     #[must_use]
     pub fn into_link(mut self) -> Self {
-        (self.hello.observer, self.hello.is_link) = (false, true);
+        self.hello.observer = false;
+        self.hello.is_link = true;
         self.hello.secret = rand::random::<u64>().max(1);
         self
     }
 
-    /// The revision of the last event that [`Self::next`] has returned.
+    /// The revision of the last view or absence that [`Self::next`] has returned; 0 before the
+    /// first one.
     pub fn revision(&self) -> u64 {
         self.known.revision
     }
@@ -143,7 +145,7 @@ impl ServiceWatch {
         };
         // If the queue is full, the connection is broken, and the next one repeats the ack.
         let _ = stream.requests.try_send(wire::WatchRequest {
-            kind: Some(Ask::Ack(ack)),
+            kind: Some(RequestKind::Ack(ack)),
         });
     }
 
@@ -153,7 +155,7 @@ impl ServiceWatch {
     ///
     /// # Errors
     /// The errors of [`AdminClient`](crate::AdminClient), if no replica answered before the
-    /// deadline. It may be called again after an error.
+    /// deadline. [`Error::Malformed`]: a view is not valid. It may be called again after an error.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
         loop {
             if self.is_stale != self.reported_stale {
@@ -161,17 +163,19 @@ impl ServiceWatch {
                 let possibly_stale = self.is_stale;
                 return Ok(WatchEvent::Staleness { possibly_stale });
             }
+
             let Some(stream) = &mut self.stream else {
                 self.stream = Some(self.open().await?);
                 continue;
             };
             let received = stream.receive(self.is_stale, &self.reconnect).await;
+
             // Only a stream that has delivered a valid message is put back.
             let stream = self.stream.take().ok_or(Error::Closed)?;
             match received? {
                 Ok(answer) => {
                     self.is_stale = answer.possibly_stale;
-                    let event = self.take(answer, &stream)?;
+                    let event = self.on_response(answer, &stream)?;
                     self.stream = Some(stream);
                     if let Some(event) = event {
                         return Ok(event);
@@ -180,6 +184,7 @@ impl ServiceWatch {
                 Err(reason) => {
                     self.cluster.fail_over(stream.connection);
                     drop(stream);
+
                     let at = (0, Instant::now());
                     let delay = self
                         .reconnect
@@ -208,6 +213,7 @@ impl ServiceWatch {
                 }
             })
             .await?;
+
         match requests {
             Some(requests) => Ok(OpenStream {
                 requests,
@@ -219,10 +225,10 @@ impl ServiceWatch {
         }
     }
 
-    fn greeting(&self) -> [Ask; 2] {
+    fn greeting(&self) -> [RequestKind; 2] {
         [
-            Ask::Hello(self.hello.clone()),
-            Ask::Subscribe(wire::Subscribe {
+            RequestKind::Hello(self.hello.clone()),
+            RequestKind::Subscribe(wire::Subscribe {
                 service: self.service.clone(),
                 known_revision: self.known.revision,
                 known_checksum: self.known.checksum,
@@ -233,18 +239,20 @@ impl ServiceWatch {
     }
 
     /// Returns the event of a message, if it has a change.
-    fn take(
+    fn on_response(
         &mut self,
         answer: wire::WatchResponse,
         stream: &OpenStream,
     ) -> Result<Option<WatchEvent>, Error> {
         let possibly_stale = answer.possibly_stale;
         match answer.kind {
-            Some(Answer::Welcome(welcome)) => {
+            Some(ResponseKind::Welcome(welcome)) => {
                 let before = std::mem::replace(&mut self.cluster_id, welcome.cluster_id);
                 // Revisions of different registries cannot be compared.
                 if before != 0 && before != welcome.cluster_id {
-                    (self.known, self.confirmed) = (Known::default(), 0);
+                    self.known = Known::default();
+                    self.confirmed = 0;
+
                     let [_, subscribe] = self.greeting();
                     let request = wire::WatchRequest {
                         kind: Some(subscribe),
@@ -254,7 +262,7 @@ impl ServiceWatch {
                 }
                 Ok(None)
             }
-            Some(Answer::View(update)) if update.revision > self.known.revision => {
+            Some(ResponseKind::View(update)) if update.revision > self.known.revision => {
                 let view = trimtab_proto::view::decode(&update)
                     .map_err(|error| Error::Malformed(error.to_string()))?;
                 self.known = Known {
@@ -262,30 +270,31 @@ impl ServiceWatch {
                     checksum: update.checksum,
                     absent: false,
                 };
+
                 let view = ServiceView {
                     view,
                     possibly_stale,
                 };
                 Ok(Some(WatchEvent::View(Box::new(view))))
             }
-            Some(Answer::Absent(absent)) if absent.revision >= self.known.revision => {
-                let told = self.known.absent;
+            Some(ResponseKind::Absent(absent)) if absent.revision >= self.known.revision => {
+                let was_absent = self.known.absent;
                 self.known = Known {
                     revision: absent.revision,
                     checksum: 0,
                     absent: true,
                 };
-                Ok((!told).then_some(WatchEvent::Absent {
+                Ok((!was_absent).then_some(WatchEvent::Absent {
                     service: absent.service,
                     revision: absent.revision,
                 }))
             }
             // After a reconnect, the replica does not know the last ack.
-            Some(Answer::Unchanged(_)) if self.confirmed > 0 => {
+            Some(ResponseKind::Unchanged(_)) if self.confirmed > 0 => {
                 self.send_ack(stream);
                 Ok(None)
             }
-            Some(Answer::Revoked(revoked)) => {
+            Some(ResponseKind::Revoked(revoked)) => {
                 self.cluster.set_revoked(&revoked);
                 Ok(None)
             }
@@ -317,8 +326,9 @@ impl OpenStream {
             }
             Err(_) => return Ok(Err(DisconnectReason::Stale)),
         };
+
         self.had_leader |= !answer.possibly_stale;
-        Ok(if matches!(answer.kind, Some(Answer::GoingAway(_))) {
+        Ok(if matches!(answer.kind, Some(ResponseKind::GoingAway(_))) {
             Err(DisconnectReason::GoingAway(None))
         } else if !answer.possibly_stale {
             Ok(answer)

@@ -46,6 +46,7 @@ impl CallerInfo {
                 self.id
             )));
         }
+
         if self.name.len() > NAME_BYTES_MAX {
             return Err(Error::Invalid(format!(
                 "name {:?} has {} bytes, at most {NAME_BYTES_MAX} are allowed",
@@ -53,6 +54,7 @@ impl CallerInfo {
                 self.name.len()
             )));
         }
+
         Ok(())
     }
 }

@@ -19,35 +19,39 @@ use crate::policy::Policy;
 use crate::serde_helpers;
 use crate::view::{Group, Instance, InstanceStatus};
 
-/// State of load balancing for one service.
+/// The state of load balancing for one service, as this process sees it at one moment.
+///
+/// `Display` writes a table for people, and `Serialize` writes the fields for programs.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Explanation {
     /// The name of the service.
     pub service: String,
-    /// The revision of the view in use.
+    /// The registry's revision of the view in use. It is 0 before the first view.
     pub revision: u64,
     /// Which kind of groups takes calls.
     pub level: FallbackLevel,
     /// The route's policy.
     pub policy: Policy,
-    /// Sorted by name.
+    /// All groups of the view, sorted by name. Groups without weight are included.
     pub groups: Vec<GroupExplanation>,
 }
 
-/// One group.
+/// The weight, the actual share and the instances of one group.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct GroupExplanation {
     /// The name of the group.
     pub name: String,
-    /// The weight in the route, in basis points.
+    /// The weight in the route, in basis points: 0 to 10,000.
     pub weight: u32,
-    /// The group's share of the new calls that follow the weights, in percent.
+    /// The group's share of the new calls that follow the weights, in percent: 0 to 100. Calls
+    /// that a rule routes are not included.
     pub share: f64,
-    /// The reason why the share differs from the weight, or another problem.
+    /// The reason why the share differs from the weight, or another problem. If several apply, it
+    /// is the first in the order of [`Note`].
     pub note: Option<Note>,
-    /// Sorted by id.
+    /// All instances of the group, sorted by id. Those outside this process's subset are included.
     pub instances: Vec<InstanceExplanation>,
 }
 
@@ -56,17 +60,20 @@ pub struct GroupExplanation {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Note {
-    /// The group has weight, but none of its instances is connected.
+    /// The group has weight, but no instance that may take calls is connected or is being
+    /// connected for the first time.
     Unreachable,
-    /// Ejected and SUSPECT instances take calls too, because there are too few others.
+    /// Ejected and SUSPECT instances take calls too, because the others have less than half of the
+    /// group's connected capacity.
     Panic,
     /// No READY instance is connected, so SUSPECT instances take calls.
     SuspectsOnly,
-    /// The group takes a part of the share of a group that cannot be reached.
+    /// The group takes calls of a group that cannot be reached: its share exceeds its weight by
+    /// more than one basis point.
     TakesOver,
 }
 
-/// One instance.
+/// The state of one instance, and whether this process sends calls to it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct InstanceExplanation {
@@ -74,22 +81,27 @@ pub struct InstanceExplanation {
     pub id: String,
     /// The address, `host:port`.
     pub address: String,
-    /// The zone. May be empty.
+    /// The zone of the instance. It is empty if it is not known.
     pub zone: String,
-    /// The status in the registry.
+    /// The status in the registry: `starting`, `ready`, `suspect` or `draining`. It is `retained`
+    /// if the newest view has dropped the instance, and this process keeps it as a last resort.
     pub status: &'static str,
-    /// The capacity relative to other instances.
+    /// The capacity relative to the other instances of the group: 1 to 10,000, without a unit.
     pub capacity: u32,
-    /// The state of the connection. `None`: the instance is not in the subset that this process
-    /// connects to.
+    /// The state of the connection. It is `None` if the instance is draining, or is not in the
+    /// subset that this process connects to.
     pub connection: Option<ConnectionState>,
     /// Whether this process ejected the instance because calls to it failed.
     pub ejected: bool,
-    /// The number of consecutive calls of this process that failed.
+    /// The number of consecutive calls of this process that failed. When an ejection ends, it is
+    /// set to one below the policy's limit. It is 0 if `connection` is `None`.
     pub consecutive_failures: u32,
-    /// The number of calls of this process in flight.
+    /// The number of calls of this process in flight. It is 0 if `connection` is `None`.
     pub in_flight: u32,
-    /// The expected latency. `None` before the first response.
+    /// The expected time until the response headers: a moving average, which decays while the
+    /// instance is idle. It is `None` before the first response, and again after a reconnect.
+    ///
+    /// It is serialized as `latency_ms`, in milliseconds with up to three decimals.
     #[serde(
         rename = "latency_ms",
         serialize_with = "serde_helpers::milliseconds_or_null"
@@ -110,7 +122,7 @@ pub enum Verdict {
     TakesFromOtherZones,
     /// Its group gets no calls now.
     GroupHasNoShare,
-    /// It is not READY.
+    /// It is STARTING.
     NotReady,
     /// It is DRAINING.
     Draining,
@@ -138,39 +150,30 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
     /// Reports for each instance whether it takes calls, and why not.
     pub fn explain(&self, service: &str, now: Instant) -> Explanation {
         let source = self.source();
-        let endpoints = source
+        let endpoints: BTreeMap<&str, &Arc<Endpoint<C>>> = source
             .endpoints
             .iter()
-            .map(|endpoint| (&*endpoint.id, endpoint));
-        let endpoints: BTreeMap<&str, &Arc<Endpoint<C>>> = endpoints.collect();
+            .map(|endpoint| (&*endpoint.id, endpoint))
+            .collect();
+
         let groups = source.view.groups.iter().map(|group| {
             let position = self.position(&group.name);
             let by_weight = position.map(|position| self.localities(position));
-            let by_rule = || Some(self.of_rule_group(&group.name)?.localities(0));
+            let by_rule = || Some(self.rule_picker(&group.name)?.localities(0));
             let localities = by_weight.or_else(by_rule);
             let gets_calls = localities.is_some();
-            let localities = localities.into_iter().flatten();
             let localities: BTreeMap<&str, Locality> = localities
+                .into_iter()
+                .flatten()
                 .map(|(endpoint, locality)| (&*endpoint.id, locality))
                 .collect();
+
             let instances = group.instances.iter().map(|instance| {
                 let endpoint = endpoints.get(&*instance.id).copied();
-                let stats = endpoint.map(|endpoint| endpoint.stats());
-                InstanceExplanation {
-                    id: instance.id.to_string(),
-                    address: instance.address.to_string(),
-                    zone: instance.zone.to_string(),
-                    status: instance.status.name(),
-                    capacity: instance.capacity,
-                    connection: endpoint.map(|endpoint| endpoint.connection.state()),
-                    ejected: endpoint.is_some_and(|endpoint| endpoint.is_ejected()),
-                    consecutive_failures: stats
-                        .map_or(0, |stats| stats.outliers.consecutive_failures()),
-                    in_flight: stats.map_or(0, |stats| stats.in_flight()),
-                    latency: stats.and_then(|stats| stats.expected_latency(now)),
-                    verdict: verdict(instance, endpoint, gets_calls, &localities),
-                }
+                let verdict = verdict(instance, endpoint, gets_calls, &localities);
+                explain_instance(instance, endpoint, verdict, now)
             });
+
             GroupExplanation {
                 name: group.name.to_string(),
                 weight: group.weight,
@@ -179,6 +182,7 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
                 instances: instances.collect(),
             }
         });
+
         Explanation {
             service: service.to_owned(),
             revision: source.view.revision,
@@ -189,31 +193,56 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
     }
 }
 
+/// `endpoint` is `None` if this process does not connect to the instance.
+fn explain_instance<C: Connection>(
+    instance: &Instance,
+    endpoint: Option<&Arc<Endpoint<C>>>,
+    verdict: Verdict,
+    now: Instant,
+) -> InstanceExplanation {
+    let stats = endpoint.map(|endpoint| endpoint.stats());
+    InstanceExplanation {
+        id: instance.id.to_string(),
+        address: instance.address.to_string(),
+        zone: instance.zone.to_string(),
+        status: instance.status.name(),
+        capacity: instance.capacity,
+        connection: endpoint.map(|endpoint| endpoint.connection.state()),
+        ejected: endpoint.is_some_and(|endpoint| endpoint.is_ejected()),
+        consecutive_failures: stats.map_or(0, |stats| stats.outliers.consecutive_failures()),
+        in_flight: stats.map_or(0, |stats| stats.in_flight()),
+        latency: stats.and_then(|stats| stats.expected_latency(now)),
+        verdict,
+    }
+}
+
 fn verdict<C: Connection>(
     instance: &Instance,
     endpoint: Option<&Arc<Endpoint<C>>>,
-    group_carries: bool,
+    group_gets_calls: bool,
     localities: &BTreeMap<&str, Locality>,
 ) -> Verdict {
-    let locality = localities.get(&*instance.id);
     let Some(endpoint) = endpoint else {
         return match instance.status {
             InstanceStatus::Draining => Verdict::Draining,
             _ => Verdict::NotInSubset,
         };
     };
+
     match instance.status {
         InstanceStatus::Draining => return Verdict::Draining,
         InstanceStatus::Starting => return Verdict::NotReady,
         InstanceStatus::Ready | InstanceStatus::Suspect | InstanceStatus::Retained => {}
     }
+
     match endpoint.connection.state() {
         ConnectionState::Connecting => return Verdict::Connecting,
         ConnectionState::Disconnected => return Verdict::NotConnected,
         ConnectionState::Connected => {}
     }
-    match locality {
-        _ if !group_carries => Verdict::GroupHasNoShare,
+
+    match localities.get(&*instance.id) {
+        _ if !group_gets_calls => Verdict::GroupHasNoShare,
         Some(_) if !endpoint.stats().is_available() => Verdict::NoFreeStream,
         Some(Locality::Local) => Verdict::Takes,
         Some(Locality::Spillover) => Verdict::TakesFromOtherZones,
@@ -234,9 +263,12 @@ fn note<C: Connection>(
     let position = picker.position(&group.name);
     let share = position.map_or(0.0, |position| picker.share(position));
     let is_named = |names: &[Arc<str>]| names.contains(&group.name);
-    let instances = group.instances.iter();
-    let takes_calls = instances.filter(|instance| localities.contains_key(&*instance.id));
-    let mut suspects = takes_calls.map(|instance| instance.status == InstanceStatus::Suspect);
+    let mut suspects = group
+        .instances
+        .iter()
+        .filter(|instance| localities.contains_key(&*instance.id))
+        .map(|instance| instance.status == InstanceStatus::Suspect);
+
     if is_named(&fallback.unreachable) {
         Some(Note::Unreachable)
     } else if is_named(&fallback.in_panic) {
@@ -255,11 +287,17 @@ fn note<C: Connection>(
 /// Writes one line for the service, one line for each group, and a table of the group's instances.
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (service, revision) = (&self.service, self.revision);
-        let (level, balancing) = (self.level, self.policy.balancing);
+        let Self {
+            service,
+            revision,
+            level,
+            ..
+        } = self;
+        let balancing = self.policy.balancing;
         write!(f, "{service} at revision {revision}: {level}, {balancing}")?;
+
         for group in &self.groups {
-            let (name, share) = (&group.name, group.share);
+            let GroupExplanation { name, share, .. } = group;
             let weight = f64::from(group.weight) / 100.0;
             write!(f, "\n{name}  weight {weight}%  share {share:.2}%")?;
             if let Some(note) = group.note {
@@ -284,16 +322,19 @@ fn write_table(f: &mut fmt::Formatter<'_>, instances: &[InstanceExplanation]) ->
         "LATENCY",
         "VERDICT",
     ];
+
     let rows: Vec<[String; 10]> = instances.iter().map(InstanceExplanation::row).collect();
     if rows.is_empty() {
         return write!(f, "\n  no instance");
     }
+
     let mut widths = HEAD.map(str::len);
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }
     }
+
     for row in std::iter::once(HEAD.map(str::to_owned)).chain(rows) {
         let cells = row
             .iter()

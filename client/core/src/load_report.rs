@@ -122,9 +122,11 @@ impl Loads {
     /// The number of calls in flight to each group, without groups that have none.
     pub(crate) fn in_flight(&self) -> Vec<(Arc<str>, u32)> {
         let groups = self.groups();
-        let counts = groups.keys();
-        let counts = counts.map(|(group, _)| (Arc::clone(group), in_flight(&groups, group)));
-        let mut counts: Vec<_> = counts.filter(|(_, in_flight)| *in_flight > 0).collect();
+        let mut counts: Vec<_> = groups
+            .keys()
+            .map(|(group, _)| (Arc::clone(group), in_flight(&groups, group)))
+            .filter(|(_, in_flight)| *in_flight > 0)
+            .collect();
         counts.dedup_by(|(one, _), (other, _)| one == other);
         counts
     }
@@ -134,30 +136,36 @@ impl Loads {
     pub(crate) fn report(&self, now: Instant, all: bool) -> Vec<GroupReport> {
         let mut groups = self.groups();
         groups.retain(|_, load| Arc::strong_count(load) > 1 || load.has_changed());
-        let baseline = groups.values().filter_map(|load| load.baseline());
-        let baseline = Baseline::of_service(&baseline.collect::<Vec<_>>());
+
+        let baselines: Vec<_> = groups.values().filter_map(|load| load.baseline()).collect();
+        let baseline = Baseline::from_groups(&baselines);
+
         let mut reports = Vec::new();
         for ((group, by_rule), load) in groups.iter() {
             load.count_hanging(baseline, now);
             if all || load.has_changed() {
                 let mut report = load.report(group, *by_rule, now);
-                // After `report`, so that a later change causes another report.
+                // This is read after `report`, so that a later change causes another report.
                 report.in_flight = in_flight(&groups, group);
                 reports.push(report);
             }
         }
+
         let calls = self.no_instance.swap(0, Ordering::Relaxed);
-        reports.extend((calls > 0).then(|| GroupReport {
-            counts: Counts {
-                calls,
-                errors: Errors {
-                    failed: calls,
-                    ..Errors::default()
+        if calls > 0 {
+            reports.push(GroupReport {
+                counts: Counts {
+                    calls,
+                    errors: Errors {
+                        failed: calls,
+                        ..Errors::default()
+                    },
+                    ..Counts::default()
                 },
-                ..Counts::default()
-            },
-            ..GroupReport::default()
-        }));
+                ..GroupReport::default()
+            });
+        }
+
         reports
     }
 

@@ -68,7 +68,7 @@ impl GroupMetrics {
 
 impl CallCounters {
     /// Counters of one instance.
-    pub(crate) fn of_instance(service: &Arc<str>, group: &Arc<str>, id: &Arc<str>) -> Self {
+    pub(crate) fn for_instance(service: &Arc<str>, group: &Arc<str>, id: &Arc<str>) -> Self {
         let labels = with_label(&group_labels(service, group), "instance", Arc::clone(id));
         Self::new("trimtab_client_instance_calls_total", &labels)
     }
@@ -123,17 +123,19 @@ impl EndpointSetMetrics {
         gauge!("trimtab_client_revision", service.clone()).set(revision as f64);
         let unreachable = f64::from(unreachable_weight) / 10_000.0;
         gauge!("trimtab_client_unreachable_share", service).set(unreachable);
+
         let gone = self
             .groups
             .keys()
-            .filter(|group| !groups.contains_key(*group));
-        let gone = gone.map(|group| (group, EndpointCounts::default()));
+            .filter(|group| !groups.contains_key(*group))
+            .map(|group| (group, EndpointCounts::default()));
         let current = groups.iter().map(|(group, counts)| (group, *counts));
         for (group, counts) in gone.chain(current) {
             if self.groups.get(group) != Some(&counts) {
                 self.set(group, counts);
             }
         }
+
         self.groups = groups;
     }
 
@@ -147,6 +149,7 @@ impl EndpointSetMetrics {
             let labels = with_label(&labels, "state", state);
             gauge!("trimtab_client_instances", labels).set(count as f64);
         }
+
         gauge!("trimtab_client_ejected", labels.clone()).set(counts.ejected as f64);
         gauge!("trimtab_client_panic", labels).set(f64::from(u8::from(counts.in_panic)));
     }

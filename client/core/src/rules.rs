@@ -68,10 +68,12 @@ impl Rules {
         let lines = headers.get_all(COOKIE).into_iter();
         // xDS clients join several cookie headers with commas, so a comma ends a cookie too.
         let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| b";,".contains(byte)));
+
         let positions = cookies.filter_map(|cookie| {
             let cookie = cookie.trim_ascii();
             let equals = cookie.iter().position(|byte| *byte == b'=')?;
-            let (name, value) = (&cookie[..equals], &cookie[equals + 1..]);
+            let name = &cookie[..equals];
+            let value = &cookie[equals + 1..];
             self.0.iter().position(|rule| match &rule.condition {
                 Condition::Cookie(wanted, expected) => {
                     wanted.as_bytes() == name && value_matches(expected, value)

@@ -51,7 +51,7 @@ impl Traits {
     }
 }
 
-fn is_of_body(name: &str) -> bool {
+fn is_body_trait(name: &str) -> bool {
     name == UTF_8 || name.starts_with(FIELD)
 }
 
@@ -66,5 +66,8 @@ fn identifier(name: &[u8]) -> Option<&str> {
         && (first.is_ascii_alphabetic() || first == b'_')
         && name.iter().all(is_in_name)
         && name.iter().filter(|byte| byte.is_ascii_digit()).count() <= DIGITS_MAX;
-    str::from_utf8(name).ok().filter(|_| is_identifier)
+    if !is_identifier {
+        return None;
+    }
+    str::from_utf8(name).ok()
 }

@@ -54,6 +54,7 @@ impl Attempts {
     ) {
         // This outcome applies if the caller drops the call.
         in_flight.set_outcome(Outcome::Cancelled);
+
         let endpoint = in_flight.endpoint();
         let span = tracing::debug_span!(
             "attempt",
@@ -63,6 +64,7 @@ impl Attempts {
             address = &**endpoint.connection.address(),
             outcome = Empty,
         );
+
         // Most calls have one attempt. Room for four would be too large for the fast path of
         // malloc.
         self.0.reserve_exact(1);
@@ -79,6 +81,7 @@ impl Attempts {
         let Some(timer) = timer else {
             return poll_fn(|cx| self.poll(cx)).await;
         };
+
         let mut timer = pin!(sleep_until(timer));
         poll_fn(|cx| match self.poll(cx) {
             Poll::Ready(event) => Poll::Ready(event),
@@ -103,6 +106,7 @@ impl Attempts {
                     Err(Failure::new(Outcome::Failure, reason))
                 }
             };
+
             let Attempt {
                 in_flight, span, ..
             } = self.0.remove(position);
@@ -118,6 +122,7 @@ impl Attempts {
                 }
             });
         }
+
         Poll::Pending
     }
 
@@ -140,10 +145,12 @@ impl Attempts {
         let mut attempts = self.0.drain(..).map(|attempt| attempt.in_flight);
         let mut oldest = attempts.next()?;
         oldest.call.status = Status::TIMEOUT;
+
         for mut hedge in attempts {
             hedge.call.is_retried = true;
             hedge.end(Outcome::Abandoned);
         }
+
         let endpoint = Arc::clone(oldest.endpoint());
         oldest.end(Outcome::Failure);
         Some(endpoint)

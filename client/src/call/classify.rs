@@ -61,26 +61,35 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the status in the head of a response, and the outcome if the head decides it.
-pub(crate) fn of_head(
+pub(crate) fn response_head(
     code: StatusCode,
     headers: &HeaderMap,
     limit: Option<Limit>,
 ) -> (Status, Option<Outcome>) {
-    let of_grpc = grpc_status(headers, limit).filter(|_| !code.is_server_error());
-    let status = of_grpc.unwrap_or_else(|| Status::http(code.as_u16()));
-    let is_final = of_grpc.is_some() || code.as_u16() >= 400;
+    let grpc = if code.is_server_error() {
+        None
+    } else {
+        grpc_status(headers, limit)
+    };
+    let status = grpc.unwrap_or_else(|| Status::http(code.as_u16()));
+
+    let is_final = grpc.is_some() || code.as_u16() >= 400;
     (status, is_final.then(|| outcome_of(status)))
 }
 
 /// The status and the outcome of a complete response, if its `head` did not decide them.
-pub(crate) fn of_end(
+pub(crate) fn response_end(
     head: Status,
     trailers: Option<&HeaderMap>,
     is_grpc: bool,
     limit: Option<Limit>,
 ) -> (Status, Outcome) {
-    let status = trailers.and_then(|trailers| grpc_status(trailers, limit));
-    let status = status.unwrap_or(if is_grpc { Status::BROKEN } else { head });
+    let status = match trailers.and_then(|trailers| grpc_status(trailers, limit)) {
+        Some(status) => status,
+        // A gRPC response must end with a status.
+        None if is_grpc => Status::BROKEN,
+        None => head,
+    };
     (status, outcome_of(status))
 }
 
@@ -103,7 +112,10 @@ mod tests {
         for (left_ms, expected) in [(5, Code::DeadlineExceeded), (500, Code::Cancelled)] {
             let mut headers = answer(200, Some(Code::Cancelled)).headers().clone();
             let left = Duration::from_millis(left_ms);
-            correct_late_status(&mut headers, Limit::of(&HeaderMap::new(), None, Some(left)));
+            correct_late_status(
+                &mut headers,
+                Limit::earliest(&HeaderMap::new(), None, Some(left)),
+            );
             assert_eq!(grpc_code(&headers), Some(expected));
         }
     }
@@ -121,14 +133,20 @@ mod tests {
             (200, Some(Code::Unimplemented), Some(Outcome::ClientError)),
         ] {
             let response = answer(status, code);
-            let (_, outcome) = of_head(response.status(), response.headers(), None);
+            let (_, outcome) = response_head(response.status(), response.headers(), None);
             assert_eq!(outcome, expected, "{status} {code:?}");
         }
     }
 
     #[test]
     fn grpc_response_without_a_status_is_a_failure() {
-        assert_eq!(of_end(Status::OK, None, true, None).1, Outcome::Failure);
-        assert_eq!(of_end(Status::OK, None, false, None).1, Outcome::Success);
+        assert_eq!(
+            response_end(Status::OK, None, true, None).1,
+            Outcome::Failure
+        );
+        assert_eq!(
+            response_end(Status::OK, None, false, None).1,
+            Outcome::Success
+        );
     }
 }

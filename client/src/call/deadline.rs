@@ -41,7 +41,8 @@ impl Deadline {
         Self(later(Instant::now(), time))
     }
 
-    /// Returns the deadline of a received request, from its header `grpc-timeout`.
+    /// Returns the deadline of a received request, from its header `grpc-timeout`. Returns `None`
+    /// if the header is missing, or is not 1 to 8 digits and a unit.
     ///
     /// Use it only for callers that you trust. A timeout counts as a failure of the instance, so a
     /// visitor with tiny deadlines could get healthy instances ejected.
@@ -49,7 +50,7 @@ impl Deadline {
         grpc_timeout(headers).map(Self::after)
     }
 
-    /// The remaining time.
+    /// The remaining time. It is zero after the deadline.
     pub fn left(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
@@ -59,7 +60,7 @@ impl Deadline {
 
 impl Limit {
     /// Returns the earliest of the header, the request's extension and the balancer's time limit.
-    pub(crate) fn of(
+    pub(crate) fn earliest(
         headers: &HeaderMap,
         deadline: Option<&Deadline>,
         timeout: Option<Duration>,
@@ -68,6 +69,7 @@ impl Limit {
         if header.or(timeout).is_none() && deadline.is_none() {
             return None;
         }
+
         let now = Instant::now();
         let deadline = deadline.map(|deadline| deadline.0.saturating_duration_since(now));
         let limits = [header, timeout, deadline];
@@ -86,7 +88,7 @@ impl Limit {
     /// Writes the remaining time into the headers of an attempt.
     pub(crate) fn write(&self, headers: &mut HeaderMap, now: Instant) {
         let left = self.end.saturating_duration_since(now);
-        if let Ok(value) = HeaderValue::try_from(written(left)) {
+        if let Ok(value) = HeaderValue::try_from(format_timeout(left)) {
             headers.insert(GRPC_TIMEOUT, value);
         }
     }
@@ -97,7 +99,7 @@ fn later(now: Instant, time: Duration) -> Instant {
 }
 
 /// Formats a duration in the finest unit in which it fits.
-fn written(left: Duration) -> String {
+fn format_timeout(left: Duration) -> String {
     let units = [
         (left.as_micros(), "u"),
         (left.as_millis(), "m"),
@@ -117,6 +119,7 @@ fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     if digits.is_empty() || digits.len() > DIGITS_MAX || !all_digits {
         return None;
     }
+
     let amount: u64 = digits.parse().ok()?;
     match unit {
         "H" => Some(Duration::from_secs(amount * 3_600)),
@@ -163,7 +166,7 @@ mod tests {
             (Duration::from_secs(6_000_000_000), "1666666H"),
             (Duration::MAX, "99999999H"),
         ] {
-            assert_eq!(written(left), expected);
+            assert_eq!(format_timeout(left), expected);
         }
     }
 
@@ -176,13 +179,13 @@ mod tests {
             limit.write(&mut headers, now);
             headers.get(GRPC_TIMEOUT).cloned().unwrap()
         };
-        let by_header = Limit::of(&headers("2S"), Some(&hour), None).unwrap();
+        let by_header = Limit::earliest(&headers("2S"), Some(&hour), None).unwrap();
         assert_eq!(told(&by_header, now), "2000000u");
         let later = now + Duration::from_millis(500);
         assert_eq!(told(&by_header, later), "1500000u");
         let second = Some(Duration::from_secs(1));
-        let by_builder = Limit::of(&headers("2S"), Some(&hour), second).unwrap();
+        let by_builder = Limit::earliest(&headers("2S"), Some(&hour), second).unwrap();
         assert_eq!(told(&by_builder, now), "1000000u");
-        assert!(Limit::of(&HeaderMap::new(), None, None).is_none());
+        assert!(Limit::earliest(&HeaderMap::new(), None, None).is_none());
     }
 }

@@ -23,6 +23,7 @@ impl RequestBody {
         if body.is_end_stream() {
             return Self::Whole(None);
         }
+
         // This poll does not need to wake a task. The next poll registers the task.
         let mut context = Context::from_waker(Waker::noop());
         let mut poll = || Pin::new(&mut body).poll_frame(&mut context);
@@ -32,6 +33,7 @@ impl RequestBody {
         let Some(first) = first else {
             return Self::Whole(None);
         };
+
         let second = match &first {
             Ok(frame) if frame.is_data() => poll(),
             _ => Poll::Pending,
@@ -39,6 +41,7 @@ impl RequestBody {
         match (first, second) {
             (Ok(frame), Poll::Ready(None)) => Self::Whole(frame.into_data().ok()),
             (first, second) => {
+                // The body is a stream, so the frames that were read are put back in front of it.
                 let second = match second {
                     Poll::Ready(second) => second,
                     Poll::Pending => None,

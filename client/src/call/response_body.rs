@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::{Version, response};
+use http::{HeaderMap, Version, response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -101,6 +101,34 @@ impl ResponseBody {
         self.end(outcome);
     }
 
+    /// Ends the call with the status in its trailers.
+    fn on_trailers(&mut self, trailers: &mut HeaderMap) {
+        drop_unreadable(trailers);
+        let Some(in_flight) = &mut self.in_flight else {
+            return;
+        };
+
+        in_flight.call.end_body();
+        let head = in_flight.call.status;
+        let end = classify::response_end(head, Some(trailers), self.is_grpc, self.limit);
+        self.end_with(end);
+    }
+
+    /// Records a part of the body. Without gRPC, the call ends with the last part.
+    fn on_data(&mut self, data: &Bytes) {
+        let Some(in_flight) = &mut self.in_flight else {
+            return;
+        };
+
+        in_flight.call.add_body(data);
+        if self.inner.is_end_stream() {
+            in_flight.call.end_body();
+            if !self.is_grpc {
+                self.end(Outcome::Success);
+            }
+        }
+    }
+
     /// The address of the instance. Empty after the call has ended.
     fn address(&self) -> String {
         let endpoint = self.in_flight.as_ref().map(InFlight::endpoint);
@@ -128,7 +156,8 @@ impl ResponseBody {
 
     /// Ends the call. Returns the error for an exceeded deadline.
     fn late(&mut self, end: (calls::Status, Outcome)) -> Error {
-        let (address, service) = (self.address(), self.channel.service());
+        let address = self.address();
+        let service = self.channel.service();
         let error = Error::Deadline {
             waiting_for: format!("the rest of the response of {service} at {address}"),
             after: self
@@ -164,6 +193,7 @@ impl Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let this = &mut *self;
         let polled = Pin::new(&mut this.inner).poll_frame(cx);
+
         if this.is_late(&polled, cx) {
             let end = match polled {
                 Poll::Pending => (calls::Status::TIMEOUT, Outcome::Failure),
@@ -171,30 +201,13 @@ impl Body for ResponseBody {
             };
             return Poll::Ready(Some(Err(this.late(end))));
         }
+
         polled.map(|frame| match frame {
             Some(Ok(mut frame)) => {
                 if let Some(trailers) = frame.trailers_mut() {
-                    drop_unreadable(trailers);
-                    if let Some(in_flight) = &mut this.in_flight {
-                        in_flight.call.end_body();
-                        let head = in_flight.call.status;
-                        this.end_with(classify::of_end(
-                            head,
-                            Some(trailers),
-                            this.is_grpc,
-                            this.limit,
-                        ));
-                    }
-                } else if let Some((data, in_flight)) =
-                    frame.data_ref().zip(this.in_flight.as_mut())
-                {
-                    in_flight.call.add_body(data);
-                    if this.inner.is_end_stream() {
-                        in_flight.call.end_body();
-                        if !this.is_grpc {
-                            this.end(Outcome::Success);
-                        }
-                    }
+                    this.on_trailers(trailers);
+                } else if let Some(data) = frame.data_ref() {
+                    this.on_data(data);
                 }
                 Some(Ok(frame))
             }

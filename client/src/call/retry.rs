@@ -44,8 +44,9 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// The maximum number of attempts of a call, including the first. The default is 3; 1 means no
-    /// retries.
+    /// The maximum number of attempts of a call, including the first and the hedges. The default is
+    /// 3; 0 and 1 mean no retries. Attempts that an instance has certainly not processed do not
+    /// count.
     #[must_use]
     pub fn max_attempts(self, max_attempts: usize) -> Self {
         Self {

@@ -16,6 +16,7 @@ impl Call {
         *request.uri_mut() = uri;
         *request.method_mut() = self.head.method.clone();
         *request.version_mut() = self.head.version;
+
         // The extensions are only for this crate. They are not copied.
         let headers = request.headers_mut();
         headers.clone_from(&self.head.headers);
@@ -26,6 +27,7 @@ impl Call {
         if let Some(bucket) = context.bucket {
             bucket.write_to(headers);
         }
+
         Some(in_flight.send(request, self.channel.connection_context()))
     }
 

@@ -112,22 +112,24 @@ impl ConnectionSet {
         } = http2;
         let mut limit = requests.current_max_send_streams();
         let id = self.insert(sender, spawner, limit);
+
         let set = Arc::clone(self);
         tokio::spawn(async move {
-            let mut again = interval(LIMIT_INTERVAL);
+            let mut limit_checks = interval(LIMIT_INTERVAL);
             let ended = poll_fn(|cx| {
-                while again.poll_tick(cx).is_ready() {}
+                while limit_checks.poll_tick(cx).is_ready() {}
                 let polled = Pin::new(&mut requests).poll(cx);
-                let now = requests.current_max_send_streams();
-                if now != limit {
-                    limit = now;
+                let current = requests.current_max_send_streams();
+                if current != limit {
+                    limit = current;
                     set.set_limit(id, limit);
                 }
                 polled
             });
             let ended = ended.await;
+
             set.retire(id, reason(ended));
-            // Only now, because this returns the requests that were not sent.
+            // This returns the unsent requests, so the connection must be retired before.
             drop(requests);
         });
     }
@@ -172,16 +174,18 @@ impl ConnectionSet {
     /// Takes a stream for one call, from the first connection that has a free stream.
     pub(crate) fn acquire(self: &Arc<Self>) -> Option<StreamPermit> {
         let mut state = self.state();
-        let mut connections = state.connections.iter_mut();
-        let (id, sender) = connections.find_map(|connection| {
-            let is_free = connection.free() > 0;
-            let sender = connection.sender.as_ref().filter(|_| is_free)?.clone();
-            connection.calls += 1;
-            Some((connection.id, sender))
-        })?;
+        let connection = state
+            .connections
+            .iter_mut()
+            .find(|connection| connection.sender.is_some() && connection.free() > 0)?;
+        let id = connection.id;
+        let sender = connection.sender.clone()?;
+
+        connection.calls += 1;
         state.was_called = true;
         self.publish(&state);
         drop(state);
+
         Some(StreamPermit {
             set: Arc::clone(self),
             id,
@@ -210,8 +214,9 @@ impl ConnectionSet {
     /// Sends no more calls to any connection. Calls in flight continue.
     pub(crate) fn close(&self) {
         self.change(|state| {
-            let connections = state.connections.iter_mut();
-            connections.for_each(|connection| connection.sender = None);
+            for connection in &mut state.connections {
+                connection.sender = None;
+            }
         });
     }
 
@@ -241,6 +246,7 @@ impl ConnectionSet {
                 .connections
                 .iter()
                 .any(|connection| connection.calls > 0);
+
             let connections = state.connections.iter_mut();
             let open = connections.filter(|connection| connection.sender.is_some());
             // The first connection stays open, for the next call.
@@ -253,6 +259,7 @@ impl ConnectionSet {
                     connection.sender = None;
                 }
             }
+
             std::mem::take(&mut state.was_called) || has_calls
         })
     }
@@ -264,8 +271,9 @@ impl ConnectionSet {
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let changed = change(&mut state);
-        let connections = &mut state.connections;
-        connections.retain(|connection| connection.sender.is_some() || connection.calls > 0);
+        state
+            .connections
+            .retain(|connection| connection.sender.is_some() || connection.calls > 0);
         self.publish(&state);
         changed
     }
@@ -300,8 +308,9 @@ impl ConnectionSet {
 impl State {
     /// The connections that take calls.
     fn open(&self) -> impl Iterator<Item = &Connection> {
-        let connections = self.connections.iter();
-        connections.filter(|connection| connection.sender.is_some())
+        self.connections
+            .iter()
+            .filter(|connection| connection.sender.is_some())
     }
 
     /// Ends connections that take no more calls, with their last calls, except the newest
@@ -312,8 +321,9 @@ impl State {
             .connections
             .iter()
             .filter(|connection| connection.sender.is_none());
-        let old = retired.rev().skip(RETIRED_MAX);
-        old.for_each(|connection| connection.spawner.abort());
+        for connection in retired.rev().skip(RETIRED_MAX) {
+            connection.spawner.abort();
+        }
     }
 
     fn need(&self) -> Need {

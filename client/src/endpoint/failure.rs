@@ -61,6 +61,7 @@ pub(crate) fn outcome_of_error(error: &hyper::Error, version: Version) -> Outcom
             Outcome::Reset
         };
     };
+
     match cause.reason() {
         // The server did not process this request (RFC 9113, section 8.7), or any request after an
         // earlier stream (section 6.8).

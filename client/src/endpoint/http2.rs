@@ -46,7 +46,8 @@ pub(crate) async fn open(
     heard: &Arc<AtomicBool>,
 ) -> Result<Http2, String> {
     let (greet, greeted) = oneshot::channel();
-    let (mut greet, heard) = (Some(greet), Arc::clone(heard));
+    let mut greet = Some(greet);
+    let heard = Arc::clone(heard);
     let on_read = move |bytes: &[u8]| {
         if !bytes.is_empty() {
             heard.store(true, Ordering::Relaxed);
@@ -56,6 +57,7 @@ pub(crate) async fn open(
     };
     let stream = YieldingStream::new(stream);
     let stream: Io = TokioIo::new(InspectReader::new(stream, Box::new(on_read)));
+
     let spawner = Spawner::default();
     let mut builder = Builder::new(spawner.clone());
     // Without calls in flight, hyper sends no pings.
@@ -64,6 +66,7 @@ pub(crate) async fn open(
         .keep_alive_interval(keepalive);
     let opened = builder.handshake(stream).await;
     let (sender, mut requests) = opened.map_err(|error| with_causes(&error))?;
+
     tokio::select! {
         // A server that needs TLS sends SETTINGS too.
         biased;

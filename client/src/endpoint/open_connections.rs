@@ -49,7 +49,7 @@ impl Drop for Counted {
 #[derive(Debug)]
 pub(crate) struct ClosedEndpoints {
     max: usize,
-    /// The oldest first. Some have ended.
+    /// One sender for each endpoint, the oldest first. Some of these endpoints have ended already.
     waiting: Mutex<VecDeque<oneshot::Sender<()>>>,
 }
 
@@ -69,6 +69,7 @@ impl ClosedEndpoints {
         if waiting.len() >= self.max {
             waiting.pop_front();
         }
+
         let (end, ended) = oneshot::channel();
         waiting.push_back(end);
         ended

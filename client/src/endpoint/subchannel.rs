@@ -37,10 +37,10 @@ const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Bounds of the delay between attempts.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MOST: Duration = Duration::from_secs(3);
+const RETRY_MAX: Duration = Duration::from_secs(3);
 
 /// After a connection that lasted this long, the next connection is opened without delay.
-const HELD_WELL: Duration = Duration::from_secs(1);
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// TCP keepalive: idle time before the first probe, and interval between probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(5);
@@ -147,6 +147,7 @@ impl Subchannel {
             next_attempt: Mutex::new(Some(Arc::clone(&context.connecting))),
             ..Self::new(address, stream_freed)
         });
+
         if let Protocol::Http2 { .. } = context.protocol {
             subchannel.stats.set_free_streams(0);
         }
@@ -262,9 +263,14 @@ impl Subchannel {
         context: &ConnectionContext,
         attempt: impl Future<Output = Result<T, String>>,
     ) -> Result<T, String> {
-        let permit = context.attempts.acquire().await;
-        let permit = permit.map_err(|error| error.to_string())?;
-        let (began, limit) = (Instant::now(), self.connect_timeout.get());
+        let permit = context
+            .attempts
+            .acquire()
+            .await
+            .map_err(|error| error.to_string())?;
+
+        let began = Instant::now();
+        let limit = self.connect_timeout.get();
         let timed_out = async {
             sleep_in_steps(ConnectTimeout::FIRST).await;
             // Long attempts to dead endpoints must not delay those to live ones.
@@ -275,6 +281,7 @@ impl Subchannel {
             connected = attempt => connected,
             () = timed_out => Err(format!("no connection within {limit:.1?}")),
         };
+
         self.connect_timeout.record(began.elapsed().min(limit));
         connected
     }
@@ -332,6 +339,7 @@ impl Subchannel {
         if let Ok(numeric) = self.address.parse() {
             return Ok(vec![numeric]);
         }
+
         let acquire = |limit: &Arc<Semaphore>| Arc::clone(limit).acquire_owned();
         let permits = (acquire(&self.lookup).await, acquire(&context.lookups).await);
         let address = Arc::clone(&self.address);
@@ -399,7 +407,7 @@ impl Connection for Subchannel {
     }
 
     fn retry_now(&self) {
-        // Locked first, so that an attempt that succeeds now removes the clone afterwards.
+        // The lock comes first, so that an attempt that succeeds now removes the clone afterwards.
         let mut next_attempt = self.next_attempt.lock();
         // An attempt that is under way may have begun before the instance opened its port.
         if self.state() != ConnectionState::Connected {
@@ -420,9 +428,11 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
             () = subchannel.closing.cancelled() => {}
             () = keep_connected(&subchannel, &context) => {}
         }
+
         *subchannel.next_attempt.lock() = None;
         subchannel.set_state(ConnectionState::Disconnected, &context);
         subchannel.connections.close();
+
         let last_calls = async {
             subchannel.connections.ended().await;
             subchannel.http1.close().await;
@@ -437,6 +447,7 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
         };
         subchannel.connections.abort(reason);
     };
+
     let upkeep = async {
         match context.protocol {
             Protocol::Http2 { .. } => end_when_it_hangs(&subchannel, &context).await,
@@ -444,6 +455,7 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
             Protocol::Tcp => std::future::pending().await,
         }
     };
+
     tokio::select! {
         () = connections => {}
         () = upkeep => {}
@@ -453,7 +465,7 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
 /// Opens the first connection. Opens an additional connection when all streams are in use, and a
 /// new connection when the last connection is lost. Never returns.
 async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     loop {
         // Calls wait for the first attempt. They also wait for one attempt after a connection
         // broke, and after the instance became READY.
@@ -461,6 +473,7 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
         let connected = subchannel
             .limit_attempt(context, subchannel.attempt(context))
             .await;
+
         match &connected {
             Ok(()) if subchannel.state() == ConnectionState::Connected => {}
             Ok(()) => {
@@ -477,22 +490,24 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
             }
         }
         drop(connecting);
+
         let since = Instant::now();
         let lost = subchannel.connection_needed(context.protocol).await;
         if connected.is_ok() {
             let Some(reason) = lost else {
                 continue;
             };
-            let held_well = since.elapsed() >= HELD_WELL;
-            if held_well {
+            let was_stable = since.elapsed() >= STABLE_AFTER;
+            if was_stable {
                 backoff.reset();
                 *subchannel.next_attempt.lock() = Some(Arc::clone(&context.connecting));
             }
             subchannel.went_down(&reason, context);
-            if held_well {
+            if was_stable {
                 continue;
             }
         }
+
         tokio::select! {
             () = sleep(backoff.next(&mut rand::rng())) => {}
             () = subchannel.retry_now.notified() => {}
@@ -506,28 +521,36 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
 /// It counts seconds in which this process ran. So it does not mistake a pause of this process for
 /// a pause of the server.
 async fn end_when_it_hangs(subchannel: &Subchannel, context: &ConnectionContext) {
-    let (mut quiet, mut next_probe) = (0, QUIET_SECONDS);
+    let mut quiet_seconds = 0;
+    let mut next_probe = QUIET_SECONDS;
+
     loop {
         sleep(Duration::from_secs(1)).await;
         let has_calls = subchannel.connections.tick();
-        if subchannel.heard.swap(false, Ordering::Relaxed) || (quiet == 0 && !has_calls) {
-            (quiet, next_probe) = (0, QUIET_SECONDS);
+        let was_heard = subchannel.heard.swap(false, Ordering::Relaxed);
+        if was_heard || (quiet_seconds == 0 && !has_calls) {
+            quiet_seconds = 0;
+            next_probe = QUIET_SECONDS;
             continue;
         }
-        quiet += 1;
-        if quiet <= next_probe {
+
+        quiet_seconds += 1;
+        if quiet_seconds <= next_probe {
             continue;
         }
+
         let hangs =
             subchannel.is_silent(context).await && !subchannel.heard.load(Ordering::Relaxed);
         if hangs {
             let reason = "the instance hangs: it answers neither calls nor new connections";
             subchannel.connections.abort(reason);
         }
+
         if hangs || !has_calls {
-            (quiet, next_probe) = (0, QUIET_SECONDS);
+            quiet_seconds = 0;
+            next_probe = QUIET_SECONDS;
         } else {
-            next_probe = quiet + quiet.min(QUIET_SECONDS_MAX);
+            next_probe = quiet_seconds + quiet_seconds.min(QUIET_SECONDS_MAX);
         }
     }
 }
@@ -536,6 +559,7 @@ async fn end_when_it_hangs(subchannel: &Subchannel, context: &ConnectionContext)
 async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(addresses).await?;
     stream.set_nodelay(true)?;
+
     let socket = SockRef::from(&stream);
     let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE);
     // On a system without this option, only waiting calls detect a lost machine.

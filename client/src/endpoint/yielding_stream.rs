@@ -43,6 +43,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for YieldingStream<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
         self.read_bytes = match polled {

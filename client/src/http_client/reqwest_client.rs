@@ -109,7 +109,7 @@ impl HttpClient {
     /// Sends a request that is already built.
     ///
     /// # Errors
-    /// As [`RequestBuilder::send`].
+    /// The errors are those of [`RequestBuilder::send`].
     pub async fn execute(&self, request: Request) -> Result<Response, Error> {
         send(&self.service, request, Extensions::new()).await
     }
@@ -189,7 +189,8 @@ impl RequestBuilder {
     /// # Errors
     /// [`Error::NoInstance`], [`Error::Broken`] and [`Error::Deadline`], as for a gRPC call.
     /// [`Error::Invalid`]: the URL names no service, or the request asks for another version of
-    /// HTTP than that of the client. [`Error::Reqwest`]: a part of the request is not valid.
+    /// HTTP than that of the client, or it was redirected more than 10 times. [`Error::Reqwest`]: a
+    /// part of the request is not valid.
     pub async fn send(self) -> Result<Response, Error> {
         send(&self.service, self.request.build()?, self.extensions).await
     }

@@ -45,7 +45,7 @@ pub struct HttpService {
 #[derive(Debug)]
 struct Shared {
     settings: Settings,
-    /// By service. A client watches at most 1,024 services.
+    /// The targets by the name of their service. A client watches at most 1,024 services.
     targets: RwLock<HashMap<String, Target>>,
 }
 
@@ -74,10 +74,8 @@ impl HttpService {
         let mut targets = HashMap::new();
         for builder in services {
             let name = &builder.service;
-            if targets
-                .insert(name.clone(), settings.target(builder)?)
-                .is_some()
-            {
+            let target = settings.target(builder)?;
+            if targets.insert(name.clone(), target).is_some() {
                 return Err(Error::invalid(format!(
                     "HttpBuilder::service names {name} twice; give all its settings at once"
                 )));

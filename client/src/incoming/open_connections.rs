@@ -21,7 +21,7 @@ pub(super) struct OpenConnections {
     /// A lower limit, and since when. The process needs more files for other uses than `max`
     /// leaves.
     lowered: Option<(usize, Instant)>,
-    /// The oldest first. A sender ends its connection. Some connections have ended already.
+    /// The connections, the oldest first. A sender ends its connection. Some have ended already.
     open: Vec<(Identity, oneshot::Sender<()>)>,
 }
 
@@ -42,16 +42,18 @@ impl OpenConnections {
         if self.open.len() >= max.min(self.open.capacity()) {
             self.open.retain(|(_, close)| !close.is_closed());
         }
+
         if self.open.len() >= max {
-            let own = self
+            let already_open = self
                 .open
                 .iter()
                 .filter(|(other, _)| other == identity)
                 .count();
-            if !self.end_newest(own + 1) {
+            if !self.end_newest(already_open + 1) {
                 return false;
             }
         }
+
         self.open.push((identity.clone(), close));
         true
     }
@@ -60,7 +62,13 @@ impl OpenConnections {
     /// than `kept`.
     pub(super) fn free_files(&mut self, kept: usize) {
         self.open.retain(|(_, close)| !close.is_closed());
-        if (0..FREED).take_while(|_| self.end_newest(kept)).count() > 0 {
+
+        let mut ended = 0;
+        while ended < FREED && self.end_newest(kept) {
+            ended += 1;
+        }
+
+        if ended > 0 {
             self.lowered = Some((self.open.len(), Instant::now()));
         }
     }
@@ -72,12 +80,15 @@ impl OpenConnections {
         let mut found: HashMap<&Identity, (usize, usize)> = HashMap::new();
         for (position, (identity, _)) in self.open.iter().enumerate() {
             let (count, newest) = found.entry(identity).or_default();
-            (*count, *newest) = (*count + 1, position);
+            *count += 1;
+            *newest = position;
         }
+
         let most = found.into_values().max();
         let Some((_, newest)) = most.filter(|(count, _)| *count > kept) else {
             return false;
         };
+
         // It fails if the connection has just ended.
         let _ = self.open.remove(newest).1.send(());
         true

@@ -77,12 +77,12 @@ impl InstanceBuilder {
         self
     }
 
-    /// The id within the service. See [`RegistrationBuilder::id`].
+    /// The id within the service, at most 253 characters. See [`RegistrationBuilder::id`].
     pub fn id(self, id: impl Into<String>) -> Self {
         self.registered_with(|registration| registration.id(id))
     }
 
-    /// The share of calls within the group. See [`RegistrationBuilder::capacity`].
+    /// The share of calls within the group, 1 to 10,000. See [`RegistrationBuilder::capacity`].
     pub fn capacity(self, capacity: u32) -> Self {
         self.registered_with(|registration| registration.capacity(capacity))
     }
@@ -102,7 +102,7 @@ impl InstanceBuilder {
         self.registered_with(|registration| registration.protocol(protocol))
     }
 
-    /// The time to live of the lease. See [`RegistrationBuilder::ttl`].
+    /// The time to live of the lease, 3 seconds to 10 minutes. See [`RegistrationBuilder::ttl`].
     pub fn ttl(self, ttl: Duration) -> Self {
         self.registered_with(|registration| registration.ttl(ttl))
     }
@@ -193,7 +193,7 @@ impl InstanceBuilder {
     ///
     /// # Errors
     /// [`Error::Invalid`]: the group or the host is missing, or a setting is not valid. The message
-    /// names the setting.
+    /// names the setting. [`Error::Serve`]: the address of the listener cannot be read.
     pub fn listener(self, listener: TcpListener) -> Result<Instance, Error> {
         let local_addr = listener
             .local_addr()

@@ -96,7 +96,7 @@ impl Instance {
     /// The registry has refused the first registration, as in
     /// [`RegistrationBuilder::start`](crate::RegistrationBuilder::start). Later refusals are only
     /// logged, so that one wrong certificate cannot stop all instances. [`Error::Serve`]: the
-    /// server has returned an error.
+    /// server has returned an error, or the process cannot listen for signals.
     pub async fn serve<F, E>(
         self,
         server: impl FnOnce(Incoming, Shutdown) -> F,

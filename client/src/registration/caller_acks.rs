@@ -33,6 +33,7 @@ pub(crate) async fn wait_for_acks(
             sleep(REOPEN_PAUSE).await;
         }
     };
+
     let complete = timeout(wait, all_acks).await.is_ok();
     if complete {
         laggards.clear();
@@ -56,6 +57,7 @@ async fn read_acks(
         async move { RoutingClient::new(channel).acks(request).await }
     });
     let (stream, connection) = stream.await?;
+
     let read = read_until_complete(stream, laggards).await;
     read.inspect_err(|_| replicas.fail_over(connection))
 }
@@ -69,13 +71,15 @@ async fn read_until_complete(
             waiting_for: "the acks of callers".to_owned(),
             after: SILENCE_MAX,
         };
-        let message = timeout(SILENCE_MAX, stream.message()).await;
-        let message = message.map_err(|_| silence())?;
-        let message = message.map_err(|status| Error::from_status("Acks", status))?;
-        let progress = message.ok_or_else(silence)?;
+        let progress = match timeout(SILENCE_MAX, stream.message()).await {
+            Ok(Ok(Some(progress))) => progress,
+            Ok(Err(status)) => return Err(Error::from_status("Acks", status)),
+            Ok(Ok(None)) | Err(_) => return Err(silence()),
+        };
         if progress.complete {
             return Ok(());
         }
+
         let names = progress.laggards.into_iter().map(|laggard| laggard.name);
         *laggards = names.collect();
     }

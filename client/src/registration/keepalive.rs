@@ -69,21 +69,25 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
     let mut other = OtherRegistry::new(replicas.len(), INSTANCES_SEARCH);
     // The number of consecutive streams without a response.
     let mut unanswered = 0;
+
     let work = async {
         loop {
             while leases.lock().is_empty() {
                 leases.changed.notified().await;
             }
+
             let accepts_other = other.may_use(Instant::now().into_std());
-            if let Some(position) = other.position().filter(|_| accepts_other) {
+            if accepts_other && let Some(position) = other.position() {
                 replicas.set_current(position);
             }
             let (connection, channel) = replicas.channel();
             let position = connection.position;
             let replica = replicas.endpoint_at(position);
+
             let opened = Instant::now();
             let stream = KeepaliveStream::run(&replicas, &leases, accepts_other, channel);
             let (ended, was_answered) = stream.await;
+
             let reason = match ended {
                 Ended::Idle => continue,
                 Ended::OtherRegistry => {
@@ -100,6 +104,7 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                     reason
                 }
             };
+
             if was_answered && opened.elapsed() >= STABLE_AFTER {
                 backoff.reset();
             }
@@ -109,10 +114,12 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 "keepalive stream ended, trying another replica"
             );
             replicas.fail_over(connection);
+
             unanswered = if was_answered { 0 } else { unanswered + 1 };
             if unanswered >= replicas.attempts_for_all() {
                 set_away(&leases, Some(format!("{replica}: {reason}")));
             }
+
             // The wait grows after all replicas were tried.
             let wait = if unanswered.is_multiple_of(replicas.len()) {
                 backoff.limit(longest_wait(&leases));
@@ -123,6 +130,7 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
             sleep(wait).await;
         }
     };
+
     tokio::select! {
         () = stop.cancelled() => {}
         () = work => {}
@@ -175,6 +183,7 @@ impl<'a> KeepaliveStream<'a> {
         for lease in leases.lock().values() {
             lease.grant().next_keepalive = None;
         }
+
         let ended = stream.open(channel).await;
         (ended.unwrap_or_else(|ended| ended), stream.was_answered)
     }
@@ -183,6 +192,7 @@ impl<'a> KeepaliveStream<'a> {
         let (sender, receiver) = mpsc::channel(UNSENT_MAX);
         // Sends the first keepalives with the request that opens the stream.
         self.send_due(&sender)?;
+
         let mut client = RegistrationClient::new(channel);
         let opened = client.keepalive(ReceiverStream::new(receiver));
         let opened = self
@@ -190,6 +200,7 @@ impl<'a> KeepaliveStream<'a> {
             .attempt(OPEN_TIMEOUT, Duration::MAX, opened)
             .await;
         let responses = opened.map_err(|status| Ended::Broken(describe(&status)))?;
+
         // The time for a response does not include the handshake.
         self.unanswered_since = self.unanswered_since.map(|_| Instant::now());
         self.exchange(responses.into_inner(), sender).await
@@ -226,8 +237,10 @@ impl<'a> KeepaliveStream<'a> {
         sender: &mpsc::Sender<wire::KeepaliveRequest>,
     ) -> Result<Instant, Ended> {
         let now = Instant::now();
-        let (mut next, mut shortest) = (now + RESPONSE_TIMEOUT_MAX, RESPONSE_TIMEOUT_MAX);
+        let mut next = now + RESPONSE_TIMEOUT_MAX;
+        let mut shortest = RESPONSE_TIMEOUT_MAX;
         let mut due = Vec::new();
+
         let leases = self.leases.lock();
         if leases.is_empty() {
             return Err(Ended::Idle);
@@ -239,7 +252,7 @@ impl<'a> KeepaliveStream<'a> {
             let mut grant = lease.grant();
             let mut at = grant.next_keepalive.unwrap_or(now);
             if at <= now {
-                // Random, so that processes that started together do not send together.
+                // The jitter keeps processes that started together from sending together.
                 at = now + grant.interval.mul_f64(rand::random_range(0.8..=1.0));
                 grant.next_keepalive = Some(at);
                 due.push(reference);
@@ -249,6 +262,7 @@ impl<'a> KeepaliveStream<'a> {
         }
         drop(leases);
         self.response_timeout = shortest.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX);
+
         // Without a lease, an empty message requests the cluster id.
         if !due.is_empty() || (!self.has_sent && self.leases.cluster() != 0) {
             self.has_sent = true;
@@ -265,6 +279,7 @@ impl<'a> KeepaliveStream<'a> {
                 return Err(Ended::Broken(reason.to_owned()));
             }
         }
+
         Ok(next)
     }
 
@@ -274,18 +289,21 @@ impl<'a> KeepaliveStream<'a> {
         if !response.unsolicited {
             self.unanswered_since = None;
         }
-        let (cluster, known) = (response.cluster_id, self.leases.cluster());
+
+        let cluster = response.cluster_id;
+        let known = self.leases.cluster();
         if cluster != 0 && cluster != known {
             if known != 0 && !self.accepts_other {
                 return Err(Ended::OtherRegistry);
             }
-            // A restored registry has the leases.
-            if ![0, response.restored_from].contains(&known) {
+            // A registry that was restored from the known one still has the leases.
+            if known != 0 && known != response.restored_from {
                 self.leases.move_to(cluster);
                 return Ok(());
             }
             self.leases.set_cluster(cluster);
         }
+
         if let Some(revoked) = &response.revoked {
             self.replicas.set_revoked(revoked);
         }
@@ -295,6 +313,7 @@ impl<'a> KeepaliveStream<'a> {
             self.leases.route_received(route, response.restored_from);
         }
         set_away(self.leases, None);
+
         for lost in &response.lost {
             self.with_lease(lost, |lease| lease.lose(lost.lease));
         }
@@ -309,6 +328,7 @@ impl<'a> KeepaliveStream<'a> {
         for requested in &response.keepalive_now {
             self.with_lease(requested, |lease| lease.grant().next_keepalive = None);
         }
+
         if response.going_away {
             return Err(Ended::Broken("the replica is stopping".to_owned()));
         }
@@ -322,8 +342,12 @@ impl<'a> KeepaliveStream<'a> {
             instance_id: reference.instance_id.clone(),
         };
         let lease = self.leases.lock().get(&key).cloned();
-        let is_current = |lease: &Arc<Lease>| lease.grant().number == reference.lease;
-        if let Some(lease) = lease.filter(|lease| reference.lease != 0 && is_current(lease)) {
+        let Some(lease) = lease else {
+            return;
+        };
+
+        let is_current = reference.lease != 0 && lease.grant().number == reference.lease;
+        if is_current {
             apply(&lease);
         }
     }

@@ -29,9 +29,9 @@ pub(crate) struct Leases {
     cluster: AtomicU64,
     /// Whether the replicas accept clients without TLS, although they have TLS.
     pub(crate) allow_plain_text: Arc<AtomicBool>,
-    /// As in [`wire::KeepaliveRequest`].
+    /// The end of a served certificate that is due for renewal, in seconds since 1970; 0: none.
     pub(super) served_certificate_ends: AtomicU64,
-    /// By service.
+    /// The newest route of each service, by its name.
     known_routes: Mutex<BTreeMap<String, KnownRoute>>,
     /// The last error while no replica answers keepalives.
     pub(super) away: watch::Sender<Option<String>>,
@@ -105,6 +105,7 @@ impl Leases {
                  client"
             ).into()));
         }
+
         leases.insert(lease.key.clone(), Arc::clone(lease));
         drop(leases);
         self.changed.notify_one();
@@ -147,6 +148,7 @@ impl Leases {
             now = format!("{cluster:016x}"),
             "the known cluster is gone, registering in the cluster that answers instead"
         );
+
         self.set_cluster(cluster);
         for lease in self.lock().values() {
             let number = {
@@ -165,14 +167,17 @@ impl Leases {
             .map(|lease| (&lease.service, &lease.instance_id))
             .collect();
         let leases: Vec<_> = self.lock().values().cloned().collect();
+
         for lease in leases {
-            let (service, id) = (&lease.key.service, &lease.key.instance_id);
+            let service = &lease.key.service;
+            let id = &lease.key.instance_id;
             let is_drained = drained.contains(&(service, id));
             if *lease.drained.borrow() == is_drained {
                 continue;
             }
             lease.drained.send_replace(is_drained);
-            // Both have one level, so that a log that shows a drain also shows its end.
+
+            // Both messages are warnings, so that a log that shows a drain also shows its end.
             if is_drained {
                 tracing::warn!(
                     "an operator has drained instance {id} of {service}: it gets no new calls. \
@@ -206,6 +211,7 @@ impl Leases {
     pub(super) fn route_received(&self, route: wire::KnownRoute, restored_from: u64) {
         let mut known_routes = self.known_routes();
         let service = route.service.clone();
+
         // In a cluster that started empty, a dark instance may have registered first. The report
         // that corrects this must not be lost.
         let awaits_report = known_routes.get(&service).is_some_and(|known| {
@@ -215,6 +221,7 @@ impl Leases {
         if awaits_report && route.first_registration.is_some() {
             return;
         }
+
         let is_outdated = known_routes.get(&service).is_some_and(|known| {
             known.route.cluster_id == restored_from
                 && known.route.revision > route.revision
@@ -230,13 +237,12 @@ impl Leases {
             return;
         }
         drop(known_routes);
-        for lease in self
-            .lock()
-            .values()
-            .filter(|lease| lease.key.service == service)
-        {
-            let number = lease.grant().number;
-            lease.lose(number);
+
+        for lease in self.lock().values() {
+            if lease.key.service == service {
+                let number = lease.grant().number;
+                lease.lose(number);
+            }
         }
     }
 

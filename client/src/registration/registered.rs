@@ -31,7 +31,7 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// the registry's log.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// The registry stores no more of a reason.
+/// The maximum length of a reason that is sent, in characters. The registry stores no more.
 const REASON_LENGTH_MAX: usize = 512;
 
 /// An instance with its lease and its desired status.
@@ -76,7 +76,7 @@ impl RegisteredInstance {
     /// be removed.
     pub(crate) async fn stop_registering(&self) {
         self.set_desired_status(InstanceStatus::Draining, "it is shutting down");
-        // The maximum duration of an attempt.
+        // An attempt to register takes at most this long.
         let _ = timeout(DEFAULT_DEADLINE, self.registering.lock()).await;
     }
 
@@ -94,11 +94,14 @@ impl RegisteredInstance {
             let Err(error) = self.register(remaining.min(DEFAULT_DEADLINE)).await else {
                 return Ok(());
             };
+
             let wait = backoff.next(&mut rand::rng());
             if !error.is_transient() || wait >= limit.saturating_sub(started.elapsed()) {
                 return Err(error);
             }
-            if !std::mem::replace(&mut is_logged, true) {
+
+            if !is_logged {
+                is_logged = true;
                 let service = &self.lease.key.service;
                 tracing::warn!(%service, %error, "not registered, trying again until the registry answers");
             }
@@ -112,6 +115,7 @@ impl RegisteredInstance {
         if status(&self.request()) == InstanceStatus::Draining {
             return Err(Error::Closed);
         }
+
         let mut registered_status = InstanceStatus::default();
         let replicas = self.client.replicas();
         let registered = replicas.call("Register", Retry::Idempotent, deadline, |channel| {
@@ -121,7 +125,7 @@ impl RegisteredInstance {
                 let known = request.cluster_id;
                 let registered = RegistrationClient::new(channel).register(request).await?;
                 let found = registered.get_ref().cluster_id;
-                if [0, found].contains(&known) {
+                if known == 0 || known == found {
                     Ok(registered)
                 } else {
                     Err(Status::unavailable(
@@ -132,9 +136,10 @@ impl RegisteredInstance {
         });
         self.accept_lease(&registered.await?)?;
         drop(registering);
+
         // The desired status may have changed during the registration, when there was no lease yet.
         let desired_status = status(&self.request());
-        // A registration has no reason.
+        // A request to register cannot carry a reason, so that needs a request of its own.
         if desired_status != registered_status || !self.reason.lock().is_empty() {
             self.set_status(desired_status, deadline).await?;
         }
@@ -155,17 +160,22 @@ impl RegisteredInstance {
     /// Stores a granted lease and starts its keepalives.
     fn accept_lease(&self, registered: &wire::RegisterResponse) -> Result<(), Error> {
         let malformed = |what: &str| Error::Malformed(format!("registration: {what}"));
-        let interval = registered.keepalive_interval.as_ref();
-        let interval = interval.and_then(trimtab_proto::duration::parse);
-        let interval = interval.ok_or_else(|| malformed("it has no keepalive interval"))?;
+        let interval = registered
+            .keepalive_interval
+            .as_ref()
+            .and_then(trimtab_proto::duration::parse)
+            .ok_or_else(|| malformed("it has no keepalive interval"))?;
         if registered.lease == 0 {
             return Err(malformed("its lease is 0"));
         }
-        let (leases, key) = (self.client.leases(), &self.lease.key);
+
+        let leases = self.client.leases();
+        let key = &self.lease.key;
         leases.set_cluster(registered.cluster_id);
         leases.route_reported(&key.service, registered.cluster_id);
         self.lease.granted(registered.lease, interval);
         leases.changed.notify_one();
+
         tracing::info!(
             service = %key.service, instance = %key.instance_id,
             revision = registered.revision, "registered"
@@ -183,6 +193,7 @@ impl RegisteredInstance {
         let Some(lease) = self.lease.reference() else {
             return Ok(None);
         };
+
         let number = lease.lease;
         let request = wire::SetStatusRequest {
             lease: Some(lease),
@@ -196,6 +207,7 @@ impl RegisteredInstance {
             let request = request.clone();
             async move { RegistrationClient::new(channel).set_status(request).await }
         });
+
         match changed.await {
             Ok(response) => Ok(Some(response.revision)),
             Err(Error::NotFound(_)) => {
@@ -215,21 +227,25 @@ impl RegisteredInstance {
     }
 
     async fn replace_lost_leases(&self) {
-        let (service, instance) = (&self.lease.key.service, &self.lease.key.instance_id);
+        let service = &self.lease.key.service;
+        let instance = &self.lease.key.instance_id;
         let mut registered = Some(Instant::now());
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+
         loop {
             self.lease.lost.notified().await;
             if status(&self.request()) == InstanceStatus::Draining {
                 return;
             }
             tracing::warn!(%service, %instance, "the lease was lost, registering again");
+
             let registered_at = registered.take();
             if registered_at.is_some_and(|at| at.elapsed() >= STABLE_AFTER) {
                 backoff.reset();
             }
             let wait = backoff.next(&mut rand::rng());
             sleep(wait).await;
+
             match self.register_within(NO_LIMIT).await {
                 Ok(()) => registered = Some(Instant::now()),
                 Err(Error::Closed) => return,

@@ -66,23 +66,32 @@ pub(crate) async fn run(
         if timeout(REGISTRY_TIMEOUT, answered).await.is_err() {
             use_cached_view(&cache, &subscriptions, &service).await;
         }
+
         let mut last_error = None;
         loop {
             let newest = view_state.borrow_and_update().clone();
-            let (cache, name) = (Arc::clone(&cache), Arc::clone(&service));
+            let cache = Arc::clone(&cache);
+            let name = Arc::clone(&service);
             let written = spawn_blocking(move || cache.write(&name, &newest)).await;
-            let error = written.map_err(io::Error::other).flatten().err();
-            let error = error.map(|error| error.to_string());
+
+            // A lasting error is logged only once.
+            let error = match written {
+                Ok(Ok(())) => None,
+                Ok(Err(error)) => Some(error.to_string()),
+                Err(error) => Some(error.to_string()),
+            };
             if error.is_some() && error != last_error {
                 tracing::warn!(%service, ?error, "cannot write the view to the cache directory");
             }
             last_error = error;
+
             sleep(WRITE_INTERVAL).await;
             if view_state.changed().await.is_err() {
                 return;
             }
         }
     };
+
     tokio::select! {
         () = stop.cancelled() => {}
         () = work => {}
@@ -95,10 +104,12 @@ pub(crate) async fn use_cached_view(
     subscriptions: &SharedSubscriptions,
     service: &Arc<str>,
 ) {
-    let (cache, name) = (Arc::clone(cache), Arc::clone(service));
+    let cache = Arc::clone(cache);
+    let name = Arc::clone(service);
     let Ok(Some((cached, age))) = spawn_blocking(move || cache.read(&name)).await else {
         return;
     };
+
     let revision = cached.revision();
     if subscriptions.use_cached_view(service, cached) {
         tracing::warn!(
@@ -132,8 +143,10 @@ impl Cache {
     fn read(&self, service: &str) -> Option<(ViewState, Duration)> {
         let mut newest: Option<(ViewState, SystemTime)> = None;
         for file in self.files(service) {
-            let written = file.metadata().and_then(|metadata| metadata.modified());
-            let written = written.unwrap_or(SystemTime::UNIX_EPOCH);
+            let written = file
+                .metadata()
+                .and_then(|metadata| metadata.modified())
+                .unwrap_or(SystemTime::UNIX_EPOCH);
             if newest.as_ref().is_some_and(|(_, newest)| *newest > written) {
                 continue;
             }
@@ -144,6 +157,7 @@ impl Cache {
                 }
             }
         }
+
         let (state, written) = newest?;
         Some((state, written.elapsed().unwrap_or_default()))
     }
@@ -151,8 +165,9 @@ impl Cache {
     fn read_file(&self, path: &Path, service: &str) -> Result<ViewState, Error> {
         let malformed = |reason: String| Error::Malformed(format!("cached view: {reason}"));
         let bytes = fs::read(path).map_err(|error| malformed(error.to_string()))?;
-        let cached = CachedView::decode(Bytes::from(bytes));
-        let cached = cached.map_err(|error| malformed(error.to_string()))?;
+        let cached =
+            CachedView::decode(Bytes::from(bytes)).map_err(|error| malformed(error.to_string()))?;
+
         if cached.update.service != service {
             return Err(malformed(format!("it is of {:?}", cached.update.service)));
         }
@@ -164,6 +179,7 @@ impl Cache {
             let endpoints = cached.endpoints.join(", ");
             return Err(malformed(format!("it is from the registry at {endpoints}")));
         }
+
         Ok(ViewState::Present {
             view: ReceivedView::decode(&cached.update)?,
             checksum: cached.update.checksum,
@@ -180,6 +196,7 @@ impl Cache {
             self.directory
                 .join(format!("{service}@{cluster:016x}.view"))
         };
+
         match state {
             ViewState::Present {
                 view,
@@ -191,6 +208,7 @@ impl Cache {
                     endpoints: self.endpoints.clone(),
                     update: view.encode(),
                 };
+
                 fs::create_dir_all(&self.directory)?;
                 let path = file(*cluster);
                 let is_first = !path.exists();
@@ -226,6 +244,7 @@ fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
     options.write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+
     let written = options.open(&temporary).and_then(|mut file: File| {
         file.write_all(contents)?;
         file.sync_all()

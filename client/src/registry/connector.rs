@@ -47,6 +47,7 @@ impl Connector {
     pub(super) async fn connect(&self, generation: usize) -> Result<ClientStream, ConnectError> {
         let mut failure = ConnectError::Io(io::Error::other("the name has no address"));
         let limit = self.timeout.get();
+
         for address in rotated(self.addresses().await?, generation) {
             let error = match timeout(limit, self.connect_to(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
@@ -75,6 +76,7 @@ impl Connector {
         } else {
             before
         };
+
         known().clone_from(&found);
         Ok(found)
     }

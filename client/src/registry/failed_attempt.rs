@@ -56,6 +56,7 @@ pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
     if let Some(wait) = pushback(status) {
         return Disposition::Overloaded(wait);
     }
+
     let lost = status.source().is_some()
         || matches!(status.code(), Code::DeadlineExceeded | Code::Unknown);
     match retry {
@@ -101,8 +102,12 @@ pub(crate) fn is_unauthenticated(status: &Status) -> bool {
 /// The wait that an overloaded replica requests.
 fn pushback(status: &Status) -> Option<Duration> {
     let is_busy = status.code() == Code::ResourceExhausted && status.source().is_none();
-    let said = status.metadata().get(PUSHBACK).filter(|_| is_busy)?;
-    let wait = Duration::from_millis(said.to_str().ok()?.parse().ok()?);
+    if !is_busy {
+        return None;
+    }
+
+    let millis = status.metadata().get(PUSHBACK)?.to_str().ok()?;
+    let wait = Duration::from_millis(millis.parse().ok()?);
     Some(wait.min(PUSHBACK_MAX))
 }
 
@@ -139,6 +144,7 @@ pub(crate) fn describe(status: &Status) -> String {
     if has_cause(status, needs_tls) {
         return "the replica needs TLS; set TRIMTAB_TLS".to_owned();
     }
+
     let mut innermost: Option<&(dyn StdError + 'static)> = status.source();
     while let Some(cause) = innermost.and_then(|error| error.source()) {
         innermost = Some(cause);

@@ -47,6 +47,7 @@ impl LastReports {
                 sleep(DELAY).await;
             };
             let is_last = stop.run_until_cancelled(ended).await.is_none();
+
             let reports = Arc::clone(&this);
             // A runtime that shuts down waits for this function, or does not start it. So the
             // counts are taken within it.
@@ -63,9 +64,12 @@ impl LastReports {
         if requests.is_empty() {
             return;
         }
+
         let send = || {
-            let runtime = runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|error| error.to_string())?;
+            let runtime = runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .map_err(|error| error.to_string())?;
             let sent = runtime.block_on(async {
                 let replicas = self.replicas.with_new_connections();
                 let attempt = |channel| exchange(channel, requests.clone());
@@ -76,6 +80,7 @@ impl LastReports {
             runtime.shutdown_background();
             sent.map_err(|error| error.to_string())
         };
+
         // A thread of a runtime cannot start another runtime.
         let sent = thread::scope(
             |scope| match thread::Builder::new().spawn_scoped(scope, send) {

@@ -42,8 +42,8 @@ impl Replica {
         endpoint: &str,
         timeout: &Arc<ConnectTimeout>,
     ) -> Result<Self, &'static str> {
-        let authority = endpoint.strip_prefix("http://").unwrap_or(endpoint);
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
+        let without_scheme = endpoint.strip_prefix("http://").unwrap_or(endpoint);
+        let authority = without_scheme.strip_suffix('/').unwrap_or(without_scheme);
         if authority.contains("://") {
             return Err("has a scheme other than http");
         }
@@ -51,6 +51,7 @@ impl Replica {
         if authority.port_u16().is_none() {
             return Err("has no port");
         }
+
         let settings = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|_| "is not host:port")?
             .concurrency_limit(REQUESTS_MAX)
@@ -74,7 +75,7 @@ impl Replica {
 
     fn new(settings: Endpoint, connector: Connector) -> Self {
         let connector = Arc::new(connector);
-        // Random, so that processes spread over the addresses of a name.
+        // The start is random, so that processes spread over the addresses of a name.
         let generation = usize::from(rand::random::<u16>());
         Self {
             current: Mutex::new((generation, lazy_channel(&settings, &connector, generation))),

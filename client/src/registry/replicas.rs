@@ -25,11 +25,12 @@ use crate::tls::{self, Credentials};
 /// The endpoint of a replica that was started with default settings.
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7070";
 
-/// The maximum size of a response. A view of 20,000 instances with 16 MiB of metadata fits, the
-/// maximum of a service.
+/// The maximum size of a response in bytes, 64 MiB. The largest view of a service fits: 20,000
+/// instances with 16 MiB of metadata.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The default deadline of a request, including all attempts. It is longer than an election.
+/// The default deadline of a request with all its attempts, 5 seconds. It is longer than an
+/// election.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The maximum number of endpoints.
@@ -114,7 +115,8 @@ impl Replicas {
     /// connection. Call it within a Tokio runtime.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the message names the endpoint that cannot be read.
+    /// [`Error::Invalid`]: there is no endpoint, there are more than 64, or an endpoint cannot be
+    /// read.
     pub fn parse(endpoints: &str) -> Result<Self, Error> {
         Self::new(
             endpoints
@@ -144,6 +146,7 @@ impl Replicas {
                 ).into())
             })?);
         }
+
         if replicas.is_empty() || replicas.len() > ENDPOINTS_MAX {
             return Err(Error::Invalid(
                 format!(
@@ -154,6 +157,7 @@ impl Replicas {
                 .into(),
             ));
         }
+
         Ok(Self {
             inner: Arc::new(Inner {
                 replicas: replicas.into(),
@@ -205,9 +209,11 @@ impl Replicas {
 
     pub(crate) fn with_credentials(&self, credentials: Option<&Credentials>) -> Self {
         let connect_timeout = Arc::clone(&self.inner.connect_timeout);
-        let replicas = self.inner.replicas.iter();
-        let replicas =
-            replicas.map(|replica| replica.with_credentials(credentials, &connect_timeout));
+        let replicas = self
+            .inner
+            .replicas
+            .iter()
+            .map(|replica| replica.with_credentials(credentials, &connect_timeout));
         Self {
             inner: Arc::new(Inner {
                 replicas: replicas.collect(),
@@ -227,13 +233,13 @@ impl Replicas {
         self.inner.replicas.iter().all(Replica::is_loopback)
     }
 
-    /// The configured endpoints.
+    /// The configured endpoints, 1 to 64, each as `host:port`.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
         self.inner.replicas.iter().map(Replica::endpoint)
     }
 
-    /// Starts with the replica at this position of the list. Processes with the same list should
-    /// use different positions.
+    /// Starts with the replica at this position of the list, modulo its length. Processes with the
+    /// same list should use different positions.
     #[must_use]
     pub fn starting_at(self, position: usize) -> Self {
         self.inner
@@ -251,7 +257,8 @@ impl Replicas {
     ///
     /// # Errors
     /// [`Error::Unavailable`]: no replica processed the request. [`Error::UnknownOutcome`]: a
-    /// replica may have processed it. For other errors, see [`Error::from_status`].
+    /// replica may have processed it. [`Error::Unauthenticated`]: a certificate was refused, or
+    /// only one side uses TLS. For other errors, see [`Error::from_status`].
     pub async fn call<T, F, Fut>(
         &self,
         request: &'static str,
@@ -271,7 +278,7 @@ impl Replicas {
     /// [`Replicas::fail_over`] when the response is stale, or is a stream that breaks.
     ///
     /// # Errors
-    /// As [`Replicas::call`].
+    /// The errors are those of [`Replicas::call`].
     pub async fn open<T, F, Fut>(
         &self,
         request: &'static str,
@@ -293,16 +300,19 @@ impl Replicas {
         };
         let mut pauses = Backoff::new(ROUND_PAUSE_FIRST, ROUND_PAUSE_MAX);
         let mut on_retry = self.on_retry;
+
         loop {
             let mut all_refused = true;
             for _ in 0..self.len() {
                 let (connection, channel) = self.channel();
-                let (position, remaining) = (connection.position, request.remaining());
+                let position = connection.position;
+                let remaining = request.remaining();
                 let is_repeated = request.errors[position].is_some();
                 let is_late = retry == Retry::Idempotent && remaining < CHANGE_ATTEMPT_MIN;
                 if remaining.is_zero() || (is_repeated && is_late) {
                     return Err(self.unavailable(&request));
                 }
+
                 let mut timeout = attempt_timeout(retry, remaining);
                 if self.on_retry.is_some() {
                     timeout = timeout.min(CHANGE_ATTEMPT_MIN);
@@ -317,8 +327,10 @@ impl Replicas {
                     }
                     Err(status) => status,
                 };
+
                 let error = describe(&status);
                 tracing::debug!(%endpoint, request = request.name, error, "request failed");
+
                 let disposition = classify(&status, retry);
                 all_refused &= matches!(disposition, Disposition::Refused);
                 match disposition {
@@ -330,7 +342,7 @@ impl Replicas {
                             retry != Retry::ReadOnly && !was_not_processed(&status);
                     }
                     Disposition::Overloaded(wait) => {
-                        // Random, so that refused clients do not return together.
+                        // The jitter keeps refused clients from returning together.
                         let wait = wait.mul_f64(rand::random_range(0.5..=1.5));
                         sleep(wait.min(request.remaining())).await;
                     }
@@ -343,6 +355,7 @@ impl Replicas {
                         });
                     }
                 }
+
                 // Keep the earlier error, because it is more useful than a timeout.
                 if !is_repeated || status.code() != Code::DeadlineExceeded {
                     request.errors[position] = Some(attempt_error(endpoint, &status));
@@ -353,54 +366,75 @@ impl Replicas {
                     _ => self.fail_over(connection),
                 }
             }
-            let was_away = self.inner.is_away.load(Ordering::Relaxed);
-            let is_late = request.started.elapsed() >= REFUSED_TIMEOUT.min(deadline);
-            // To wait for the replicas helps, to wait for trust does not.
-            let waits = self.on_retry.is_some() && !request.is_unauthenticated;
-            let gives_up = all_refused && !waits && (was_away || is_late);
-            if is_late
-                && !gives_up
-                && let Some(on_retry) = on_retry.take()
-            {
-                on_retry(&self.unavailable(&request));
-            }
-            self.inner.is_away.store(gives_up, Ordering::Relaxed);
-            // Pause before an error too, because the caller may repeat the request at once.
-            if !gives_up || was_away {
-                let pause = pauses.next(&mut rand::rng());
-                sleep(pause.min(request.remaining())).await;
-            }
+
+            let gives_up = self
+                .end_round(&request, all_refused, &mut on_retry, &mut pauses)
+                .await;
             if gives_up {
                 return Err(self.unavailable(&request));
             }
         }
     }
 
+    /// Pauses after a round in which no replica has answered. Returns whether the request gives up.
+    /// `on_retry` is taken and called once the request is late.
+    async fn end_round(
+        &self,
+        request: &Request,
+        all_refused: bool,
+        on_retry: &mut Option<fn(&Error)>,
+        pauses: &mut Backoff,
+    ) -> bool {
+        let was_away = self.inner.is_away.load(Ordering::Relaxed);
+        let is_late = request.started.elapsed() >= REFUSED_TIMEOUT.min(request.deadline);
+        // A replica that is down may come back, but a refused certificate stays refused.
+        let waits = self.on_retry.is_some() && !request.is_unauthenticated;
+        let gives_up = all_refused && !waits && (was_away || is_late);
+
+        if is_late
+            && !gives_up
+            && let Some(on_retry) = on_retry.take()
+        {
+            on_retry(&self.unavailable(request));
+        }
+        self.inner.is_away.store(gives_up, Ordering::Relaxed);
+
+        // It pauses before a repeated error too, because the caller may try again at once.
+        if !gives_up || was_away {
+            let pause = pauses.next(&mut rand::rng());
+            sleep(pause.min(request.remaining())).await;
+        }
+        gives_up
+    }
+
     /// Waits for the response of the current replica, which may need a connection first. The time
-    /// limit is `usual`, so the first round passes silent replicas fast. For a replica that timed
+    /// limit is `base`, so the first round passes silent replicas fast. For a replica that timed
     /// out before it is longer, but at most `max`.
     pub(crate) async fn attempt<T>(
         &self,
-        usual: Duration,
+        base: Duration,
         max: Duration,
         response: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let connect_timeout = &self.inner.connect_timeout;
         let to_connect = connect_timeout.get();
-        let (position, timed_out) = (self.current(), &self.inner.timed_out);
+        let position = self.current();
+        let timed_out = &self.inner.timed_out;
         let limit = if timed_out.lock().contains(&position) {
-            usual.max(to_connect)
+            base.max(to_connect).min(max)
         } else {
-            usual
+            base.min(max)
         };
-        let limit = limit.min(max);
+
         let late = |_| {
             Err(Status::deadline_exceeded(format!(
                 "no response within {limit:.1?}"
             )))
         };
-        let response = tokio::time::timeout(limit, response).await;
-        let response = response.unwrap_or_else(late);
+        let response = tokio::time::timeout(limit, response)
+            .await
+            .unwrap_or_else(late);
+
         match &response {
             Ok(_) => {
                 connect_timeout.record(Duration::ZERO);
@@ -436,6 +470,7 @@ impl Replicas {
             // A replica with a stolen key may have said that all others are revoked.
             self.set_revoked(&wire::RevokedIdentities::default());
         }
+
         let replica = self.inner.replicas.get(from.position);
         if replica.is_some_and(|replica| replica.replace_channel(from.generation)) {
             self.advance(from.position);

@@ -37,7 +37,7 @@ struct State {
 /// subscription.
 #[derive(Debug)]
 pub(crate) struct Subscription {
-    all: Arc<SharedSubscriptions>,
+    shared: Arc<SharedSubscriptions>,
     service: Arc<str>,
     user: UserId,
     loads: Arc<Loads>,
@@ -54,11 +54,12 @@ impl SharedSubscriptions {
     pub(crate) fn subscribe(self: &Arc<Self>, service: &Arc<str>) -> Result<Subscription, Error> {
         let mut state = self.lock();
         let user = state.subscriptions.subscribe(service)?;
+
         let watched = state.subscriptions.get(service);
         let loads = watched.map(|watched| Arc::clone(watched.loads()));
         let published = state.published.entry(Arc::clone(service)).or_default();
         let subscription = Subscription {
-            all: Arc::clone(self),
+            shared: Arc::clone(self),
             service: Arc::clone(service),
             user,
             loads: loads.unwrap_or_else(|| Arc::new(Loads::new(service))),
@@ -147,7 +148,7 @@ impl Subscription {
 
     /// The error, while TLS prevents a connection to the registry.
     pub(crate) fn untrusted(&self) -> Option<Error> {
-        let errors = self.all.untrusted.borrow().clone()?;
+        let errors = self.shared.untrusted.borrow().clone()?;
         let request = "Watch";
         Some(Error::Unauthenticated { request, errors })
     }
@@ -155,7 +156,7 @@ impl Subscription {
     /// Waits until an attempt to connect fails because of TLS. Earlier attempts do not count: the
     /// files may have changed.
     pub(crate) async fn until_untrusted(&self) -> Error {
-        let mut attempts = self.all.untrusted.subscribe();
+        let mut attempts = self.shared.untrusted.subscribe();
         while attempts.changed().await.is_ok() {
             if let Some(error) = self.untrusted() {
                 return error;
@@ -170,20 +171,20 @@ impl Subscription {
 
     /// Call it when this balancer uses the view for all further calls.
     pub(crate) fn view_applied(&self, revision: u64, source: Source) {
-        let subscriptions = &mut self.all.lock().subscriptions;
+        let subscriptions = &mut self.shared.lock().subscriptions;
         subscriptions.view_applied(&self.service, self.user, revision, source);
-        self.all.changed.notify_one();
+        self.shared.changed.notify_one();
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let mut state = self.all.lock();
+        let mut state = self.shared.lock();
         if state.subscriptions.unsubscribe(&self.service, self.user) {
             state.published.remove(&self.service);
-            self.all.ended.notify_one();
+            self.shared.ended.notify_one();
         }
         drop(state);
-        self.all.changed.notify_one();
+        self.shared.changed.notify_one();
     }
 }

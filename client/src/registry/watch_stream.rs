@@ -59,12 +59,14 @@ pub(crate) async fn run(
     let (sender, receiver) = mpsc::channel(UNSENT_MAX);
     // Sends the first messages with the request that opens the stream.
     send_queued(protocol, subscriptions, &sender);
+
     let mut client = DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let opened = client.watch(ReceiverStream::new(receiver));
     let responses = replicas
         .attempt(OPEN_TIMEOUT, Duration::MAX, opened)
         .await?;
     subscriptions.set_untrusted(None);
+
     let mut graceful = GracefulClose(None);
     let responses = graceful.0.insert(responses.into_inner());
     let ended = exchange(protocol, subscriptions, replicas, responses, sender);
@@ -79,7 +81,7 @@ fn send_queued(
 ) {
     while protocol.has_requests()
         && let Ok(permit) = sender.try_reserve()
-        && let Some(request) = subscriptions.read(|all| protocol.next_request(all))
+        && let Some(request) = subscriptions.read(|watched| protocol.next_request(watched))
     {
         permit.send(request);
     }
@@ -98,16 +100,18 @@ async fn exchange(
     let mut reports = reports_every(OPEN_TIMEOUT);
     let mut responses = responses.ready_chunks(RESPONSES_AT_ONCE);
     let mut read_at = None;
+
     loop {
         let due = protocol.next_timeout();
         tokio::select! {
             () = sleep_until(opened + due.unwrap_or_default()), if due.is_some() => {
-                subscriptions.read(|all| protocol.on_timeout(all, opened.elapsed()))?;
+                subscriptions.read(|watched| protocol.on_timeout(watched, opened.elapsed()))?;
             }
             arrived = next_responses(&mut responses, read_at) => {
                 let Some(arrived) = arrived else {
                     return Ok(broken("the replica ended the stream"));
                 };
+
                 let began = std::time::Instant::now();
                 let error = arrived.iter().find_map(|message| message.as_ref().err().map(describe));
                 for response in merge_deltas(arrived.into_iter().map_while(Result::ok).collect()) {
@@ -121,23 +125,24 @@ async fn exchange(
                         reports = reports_every(interval);
                     }
                 }
+
                 if let Some(error) = error {
                     return Ok(DisconnectReason::Broken(error));
                 }
                 read_at = pause_after(began).map(|pause| Instant::now() + pause);
             }
             () = subscriptions.changed.notified() => {
-                subscriptions.read(|all| protocol.on_subscriptions_changed(all))?;
+                subscriptions.read(|watched| protocol.on_subscriptions_changed(watched))?;
             }
             _ = reports.tick(), if protocol.is_established() => {
-                subscriptions.read(|all| protocol.report_load(all, std::time::Instant::now()));
+                subscriptions.read(|watched| protocol.report_load(watched, std::time::Instant::now()));
                 // The queue is lost if the stream ends.
                 send_queued(protocol, subscriptions, &sender);
             }
             // Waits for the transport only while there is nothing to read.
             permit = sender.reserve(), if protocol.has_requests() => match permit {
                 Ok(permit) => {
-                    if let Some(request) = subscriptions.read(|all| protocol.next_request(all)) {
+                    if let Some(request) = subscriptions.read(|watched| protocol.next_request(watched)) {
                         permit.send(request);
                     }
                 }

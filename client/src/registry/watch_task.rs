@@ -36,27 +36,33 @@ pub(crate) async fn run(
 ) {
     let mut reconnect = Reconnect::new(replicas.len());
     let mut failed = FailedConnections::default();
+
     let work = async {
         loop {
             while subscriptions.read(Subscriptions::is_empty) {
                 subscriptions.changed.notified().await;
             }
+
             let (connection, channel) = replicas.channel();
             let position = connection.position;
             let endpoint = replicas.endpoint_at(position);
             let accepted = reconnect.accepted(Instant::now());
             let hello = Arc::clone(&caller.borrow_and_update());
-            let mut protocol = subscriptions.read(|all| WatchProtocol::new(&hello, all, accepted));
+            let mut protocol =
+                subscriptions.read(|watched| WatchProtocol::new(&hello, watched, accepted));
+
             let ended = tokio::select! {
                 ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel) => ended,
                 // Only the first message of a stream names the release of the caller.
                 Ok(()) = caller.changed() => continue,
             };
+
             failed.record(endpoint, ended.as_ref().err());
             subscriptions.set_untrusted(failed.untrusted(&replicas));
             let reason = ended.unwrap_or_else(|status| DisconnectReason::Broken(describe(&status)));
             let was_established = protocol.is_established();
             log(&reason, was_established, endpoint);
+
             let at = (position, Instant::now());
             let delay = reconnect.on_disconnect(at, &reason, was_established, &mut rand::rng());
             let Some(delay) = delay else {
@@ -66,6 +72,7 @@ pub(crate) async fn run(
             sleep(delay).await;
         }
     };
+
     tokio::select! {
         () = stop.cancelled() => {}
         () = work => {}
@@ -80,6 +87,7 @@ impl FailedConnections {
             *self = Self::default();
             return;
         };
+
         self.count += 1;
         if is_unauthenticated(status) {
             self.untrusted.retain(|known| known.endpoint != endpoint);

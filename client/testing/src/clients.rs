@@ -66,8 +66,10 @@ impl Clients {
     /// The revision that all callers of a service have acknowledged; `None` if there is no
     /// caller.
     pub fn acknowledged(&self, service: &str) -> Option<u64> {
-        let of = |caller: &Caller| caller.services.get(service).copied();
-        self.callers.iter().filter_map(of).min()
+        self.callers
+            .iter()
+            .filter_map(|caller| caller.services.get(service).copied())
+            .min()
     }
 
     /// The reported load of a group.
@@ -84,7 +86,8 @@ impl Clients {
 
     /// Returns the registered instance with this id.
     pub fn registration(&self, service: &str, id: &str) -> Option<&RegisteredInstance> {
-        let mut all = self.registrations.iter();
-        all.find(|registration| registration.service == service && registration.instance.id == id)
+        self.registrations
+            .iter()
+            .find(|registration| registration.service == service && registration.instance.id == id)
     }
 }

@@ -21,7 +21,7 @@ const UNSENT_MAX: usize = 64;
 
 pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The service.
+/// Serves the views of the published services.
 #[derive(Debug)]
 pub(crate) struct FakeDiscovery(pub(crate) Arc<Shared>);
 
@@ -74,13 +74,15 @@ impl Discovery for FakeDiscovery {
     ) -> Result<Response<wire::ListServicesResponse>, Status> {
         let after = request.into_inner().after;
         let state = self.0.state();
-        let services = state.services().filter(|service| *service.name() > *after);
-        let services = services.map(|service| wire::ServiceSummary {
-            service: service.name().to_owned(),
-            revision: service.revision(),
-            instances: service.instances().count() as u32,
-            ..wire::ServiceSummary::default()
-        });
+        let services = state
+            .services()
+            .filter(|service| *service.name() > *after)
+            .map(|service| wire::ServiceSummary {
+                service: service.name().to_owned(),
+                revision: service.revision(),
+                instances: service.instances().count() as u32,
+                ..wire::ServiceSummary::default()
+            });
         Ok(Response::new(wire::ListServicesResponse {
             services: services.collect(),
             more: false,
@@ -107,11 +109,13 @@ impl Session {
                 break;
             }
         }
+
         if let Some(stream) = self.stream {
             self.shared.update(|state| state.left(stream));
         }
     }
 
+    /// Handles a request. Returns whether the stream continues.
     async fn on_request(&mut self, ask: Ask) -> bool {
         let Some(stream) = self.stream else {
             let Ask::Hello(hello) = ask else {
@@ -119,10 +123,12 @@ impl Session {
                 let _ = self.sender.send(Err(status)).await;
                 return false;
             };
+
             let (stream, welcome) = self.shared.update(|state| state.welcome(hello));
             self.stream = Some(stream);
             return self.send(Answer::Welcome(welcome)).await;
         };
+
         let shared = Arc::clone(&self.shared);
         match ask {
             Ask::Subscribe(known) => {
@@ -131,6 +137,7 @@ impl Session {
                     state.answer(&known.service)
                 });
                 self.sent.insert(known.service.clone(), revision(&answer));
+
                 let is_known = matches!(&answer, Answer::View(view)
                     if view.revision == known.known_revision
                         && view.checksum == known.known_checksum);
@@ -155,6 +162,7 @@ impl Session {
         true
     }
 
+    /// Sends the views that have changed. Returns whether the stream continues.
     async fn send_changes(&mut self) -> bool {
         let services: Vec<String> = self.sent.keys().cloned().collect();
         for service in services {

@@ -62,10 +62,12 @@ impl FakeRegistry {
     pub async fn start() -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         shared.state().cluster = CLUSTER;
+
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
         socket.bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
         let address = socket.local_addr()?;
+
         // Only Linux lets a listener share its address with a socket that does not listen.
         let reservation = cfg!(target_os = "linux").then_some(socket);
         let listener = TcpListener::bind(address).await?;
@@ -146,6 +148,7 @@ impl FakeRegistry {
                 }
             }
         };
+
         timeout(WAIT_TIMEOUT, fulfilled)
             .await
             .map_err(|_| Error::Deadline {
@@ -200,6 +203,7 @@ impl FakeRegistry {
     /// The port is in use.
     pub async fn restart(&mut self) -> io::Result<()> {
         self.stop().await;
+
         let begun = Instant::now();
         let listener = loop {
             match TcpListener::bind(self.address).await {
@@ -226,6 +230,7 @@ impl Running {
     fn start(listener: TcpListener, shared: &Arc<Shared>) -> Self {
         let mode = watch::Sender::new(Mode::Open);
         let (sender, incoming) = mpsc::channel(BACKLOG);
+
         let modes = mode.clone();
         let accepting = tokio::spawn(async move {
             loop {
@@ -241,6 +246,7 @@ impl Running {
                 }
             }
         });
+
         let server = Server::builder()
             .add_service(DiscoveryServer::new(FakeDiscovery(Arc::clone(shared))))
             .add_service(RegistrationServer::new(FakeRegistrations(Arc::clone(
@@ -249,9 +255,10 @@ impl Running {
             .add_service(RoutingServer::new(FakeRouting(Arc::clone(shared))));
         let serving = server.serve_with_incoming(ReceiverStream::new(incoming));
         let serving = tokio::spawn(async move {
-            // Returns when it is aborted.
+            // The server runs until this task is aborted.
             let _ = serving.await;
         });
+
         Self {
             mode,
             accepting,

@@ -98,8 +98,8 @@ impl FakeService {
 
     /// Sets all weights. Other groups get 0.
     pub fn set_weights(&mut self, weights: &[(&str, u32)]) {
-        let weights = weights.iter();
         self.weights = weights
+            .iter()
             .map(|(group, weight)| ((*group).to_owned(), *weight))
             .collect();
     }
@@ -121,8 +121,11 @@ impl FakeService {
 
     /// Sets the status of an instance. Returns false if it does not exist.
     pub fn set_status(&mut self, id: &str, status: InstanceStatus) -> bool {
-        let instance = self.instances.get_mut(id);
-        instance.map(|instance| instance.status = status).is_some()
+        let Some(instance) = self.instances.get_mut(id) else {
+            return false;
+        };
+        instance.status = status;
+        true
     }
 
     /// Removes an instance. Returns false if it does not exist.
@@ -167,6 +170,7 @@ impl FakeService {
                 self.name
             ).into()));
         }
+
         let is_same_route = before.is_some_and(|before| {
             before.weights == self.weights
                 && before.policy == self.policy
@@ -176,10 +180,13 @@ impl FakeService {
             Some(before) if is_same_route => before.route_revision,
             _ => revision,
         };
+
         let earlier = before.map_or(&[][..], |before| &before.bucket_order);
         let position = |group: &String| earlier.iter().position(|other| other == group);
         self.bucket_order = self.weights.keys().cloned().collect();
-        (self.bucket_order).sort_by_key(|group| (position(group), self.weights.get(group)));
+        self.bucket_order
+            .sort_by_key(|group| (position(group), self.weights.get(group)));
+
         if let Some(before) = before {
             self.carried.extend(before.carried.iter().cloned());
         }
@@ -190,15 +197,16 @@ impl FakeService {
 
     /// Encodes the view for the protocol.
     pub(crate) fn update(&self) -> wire::ViewUpdate {
-        let groups: BTreeSet<&String> = self
+        let names: BTreeSet<&String> = self
             .weights
             .keys()
             .chain(self.instances.values().map(|instance| &instance.group))
             .collect();
-        let groups = groups.into_iter().map(|name| wire::Group {
+        let groups = names.into_iter().map(|name| wire::Group {
             name: name.clone(),
             state: self.state(name).into(),
         });
+
         let weights = self
             .weights
             .iter()
@@ -206,6 +214,7 @@ impl FakeService {
                 group: group.clone(),
                 basis_points: *weight,
             });
+
         let view = wire::View {
             service: self.name.clone(),
             revision: self.revision,
@@ -218,11 +227,7 @@ impl FakeService {
             route_revision: self.route_revision,
             groups: groups.collect(),
             canary: self.canary.clone(),
-            instances: self
-                .instances
-                .values()
-                .map(FakeInstance::described)
-                .collect(),
+            instances: self.instances.values().map(FakeInstance::to_wire).collect(),
             ..wire::View::default()
         };
         trimtab_proto::view::encode(view)
@@ -230,15 +235,13 @@ impl FakeService {
 
     fn state(&self, group: &str) -> wire::GroupState {
         if self.retiring.contains(group) {
-            return wire::GroupState::Retiring;
-        }
-        match (
-            self.weights.contains_key(group),
-            self.carried.contains(group),
-        ) {
-            (true, _) => wire::GroupState::Active,
-            (false, true) => wire::GroupState::Standby,
-            (false, false) => wire::GroupState::Dark,
+            wire::GroupState::Retiring
+        } else if self.weights.contains_key(group) {
+            wire::GroupState::Active
+        } else if self.carried.contains(group) {
+            wire::GroupState::Standby
+        } else {
+            wire::GroupState::Dark
         }
     }
 }
@@ -291,7 +294,7 @@ impl FakeInstance {
         self
     }
 
-    pub(crate) fn described(&self) -> wire::Instance {
+    pub(crate) fn to_wire(&self) -> wire::Instance {
         wire::Instance {
             id: self.id.clone(),
             group: self.group.clone(),

@@ -8,7 +8,7 @@
 //!
 //! ```
 //! use trimtab_client::Client;
-//! use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
+//! use trimtab_testing::{Clients, FakeInstance, FakeRegistry, FakeService};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -26,8 +26,9 @@
 //! assert_eq!(picker.pick().await?.instance_id(), "i1");
 //!
 //! // The caller acknowledges the revision.
-//! let acked = registry.until("the ack", |clients| clients.acknowledged("catalog") ==
-//! Some(revision)); assert_eq!(acked.await?.callers.len(), 1);
+//! let has_acked = |clients: &Clients| clients.acknowledged("catalog") == Some(revision);
+//! let clients = registry.until("the ack", has_acked).await?;
+//! assert_eq!(clients.callers.len(), 1);
 //!
 //! // Calls continue without the registry.
 //! registry.stop().await;

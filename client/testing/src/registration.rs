@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::v1 as wire;
-use wire::register_batch_result::Result as Said;
+use wire::register_batch_result::Result as BatchResult;
 use wire::registration_server::Registration;
 
 use crate::discovery::Answers;
@@ -15,7 +15,7 @@ use crate::state::Shared;
 /// The maximum number of unsent messages.
 const UNSENT_MAX: usize = 16;
 
-/// The service.
+/// Registers instances, and answers their keepalives.
 #[derive(Debug)]
 pub(crate) struct FakeRegistrations(pub(crate) Arc<Shared>);
 
@@ -37,7 +37,7 @@ impl Registration for FakeRegistrations {
         let requests = request.into_inner().requests;
         let results = requests.into_iter().map(|request| {
             let registered = self.0.update(|state| state.register(request));
-            let result = registered.map_or_else(refused, Said::Registered);
+            let result = registered.map_or_else(refused, BatchResult::Registered);
             wire::RegisterBatchResult {
                 result: Some(result),
             }
@@ -85,8 +85,8 @@ impl Registration for FakeRegistrations {
     }
 }
 
-fn refused(status: Status) -> Said {
-    Said::Refused(wire::RegisterError {
+fn refused(status: Status) -> BatchResult {
+    BatchResult::Refused(wire::RegisterError {
         code: status.code() as u32,
         message: status.message().to_owned(),
     })

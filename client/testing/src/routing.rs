@@ -14,7 +14,7 @@ use crate::state::Shared;
 /// The maximum number of unsent messages.
 const UNSENT_MAX: usize = 4;
 
-/// The service.
+/// Answers requests for acks, and refuses all others.
 #[derive(Debug)]
 pub(crate) struct FakeRouting(pub(crate) Arc<Shared>);
 

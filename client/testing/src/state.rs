@@ -71,9 +71,9 @@ impl Shared {
         let mut state = self.state();
         let before = state.revision;
         let changed = change(&mut state);
-        let is_news = state.revision != before;
+        let has_new_revision = state.revision != before;
         drop(state);
-        if is_news {
+        if has_new_revision {
             self.published.send_modify(|count| *count += 1);
         }
         self.changed.send_modify(|count| *count += 1);
@@ -150,6 +150,7 @@ impl State {
             services: BTreeMap::new(),
         };
         self.callers.insert(self.streams, caller);
+
         let welcome = wire::Welcome {
             replica_id: 1,
             report_interval: REPORT_INTERVAL.try_into().ok(),
@@ -184,6 +185,7 @@ impl State {
             let errors = self.instance_errors.entry(instance).or_default();
             *errors = errors.saturating_add(report.errors);
         }
+
         for report in reports.loads {
             let load = self
                 .loads
@@ -228,6 +230,7 @@ impl State {
                 }
             }
         }
+
         progress.complete = progress.confirmed == progress.callers;
         progress
     }
@@ -251,27 +254,30 @@ impl State {
             self.refused_registrations += 1;
             return Err(Status::failed_precondition(reason.clone()));
         }
-        let said = request.instance.unwrap_or_default();
-        if request.service.is_empty() || said.id.is_empty() || said.group.is_empty() {
+
+        let requested = request.instance.unwrap_or_default();
+        if request.service.is_empty() || requested.id.is_empty() || requested.group.is_empty() {
             return Err(Status::invalid_argument(
                 "service, instance.id and instance.group must be given",
             ));
         }
+
         let ttl = request.ttl.as_ref().and_then(parse).unwrap_or(TTL);
         let others = request.others;
         let instance = FakeInstance {
-            id: said.id.clone(),
-            group: said.group.clone(),
-            status: declared(said.status()),
-            address: said.address,
-            zone: said.zone,
-            capacity: if said.capacity == 0 {
+            id: requested.id.clone(),
+            group: requested.group.clone(),
+            status: declared(requested.status()),
+            address: requested.address,
+            zone: requested.zone,
+            capacity: if requested.capacity == 0 {
                 100
             } else {
-                said.capacity
+                requested.capacity
             },
-            metadata: said.metadata,
+            metadata: requested.metadata,
         };
+
         let revision = self.change(&request.service, |service| {
             for other in &others {
                 service.put(FakeInstance {
@@ -283,9 +289,14 @@ impl State {
                 service.welcome(&other.id);
             }
             service.put(instance);
-            service.welcome(&said.id);
+            service.welcome(&requested.id);
         });
-        for id in others.into_iter().map(|other| other.id).chain([said.id]) {
+
+        for id in others
+            .into_iter()
+            .map(|other| other.id)
+            .chain([requested.id])
+        {
             let lease = Lease {
                 number: revision,
                 ttl,
@@ -293,6 +304,7 @@ impl State {
             };
             self.leases.insert((request.service.clone(), id), lease);
         }
+
         let interval = self.keepalive_interval.unwrap_or(ttl / 3);
         Ok(wire::RegisterResponse {
             revision,
@@ -339,6 +351,7 @@ impl State {
                 )));
             }
         };
+
         let revision = self.change(&service, |service| {
             service.set_status(&id, status);
             service.welcome(&id);
@@ -390,7 +403,7 @@ impl State {
             let found = instances.find(|instance| instance.id == *id)?;
             Some(RegisteredInstance {
                 service: service.clone(),
-                instance: found.described(),
+                instance: found.to_wire(),
                 ttl: lease.ttl,
                 keepalives: lease.keepalives,
             })

@@ -52,6 +52,7 @@ pub(crate) async fn write(
         object.uid.as_deref().unwrap_or_default(),
         event.key
     );
+
     let now = Time(Timestamp::now());
     let kind = if event.is_warning {
         "Warning"
@@ -76,6 +77,7 @@ pub(crate) async fn write(
         last_timestamp: Some(now.clone()),
         ..v1::Event::default()
     };
+
     match events.create(&PostParams::default(), &new).await {
         Err(kube::Error::Api(status)) if status.is_already_exists() => {
             let patch = Patch::Merge(json!({ "message": event.message, "lastTimestamp": now }));

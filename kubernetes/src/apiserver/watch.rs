@@ -55,11 +55,11 @@ pub(crate) async fn follow(
             .namespaces()
             .map(|name| list_services(client.clone(), name.to_owned(), sender.clone())),
     );
-    let ((nodes, wanted_nodes), (read_zones, mut zones)) = (
-        watch::channel(BTreeSet::new()),
-        watch::channel(HashMap::new()),
-    );
+
+    let (nodes, wanted_nodes) = watch::channel(BTreeSet::new());
+    let (read_zones, mut zones) = watch::channel(HashMap::new());
     let read = zones::follow(client, wanted_nodes, read_zones);
+
     let publish = async move {
         let mut updates = Vec::new();
         loop {
@@ -71,12 +71,14 @@ pub(crate) async fn follow(
             for (namespace, update) in updates.drain(..) {
                 inventory.apply(&namespace, update);
             }
+
             if inventory.problem().is_none() {
                 nodes.send_if_modified(|nodes| {
                     std::mem::replace(nodes, inventory.nodes()) != *nodes
                 });
                 warnings.send_replace(warnings_of(&inventory));
             }
+
             let built = {
                 let zones = zones.borrow();
                 inventory.sets(|node| zones.get(node).map(String::as_str), Timestamp::now())
@@ -85,6 +87,7 @@ pub(crate) async fn follow(
             sleep(BUILD_PAUSE_MIN).await;
         }
     };
+
     tokio::join!(watches, lists, read, publish);
 }
 
@@ -99,10 +102,8 @@ fn warnings_of(inventory: &Inventory) -> Wanted {
 
 /// Services cause only warnings, so a late or failed list delays no Pod.
 async fn list_services(client: Client, namespace: String, updates: Updates) {
-    let (services, mut has_failed) = (
-        Request::new(format!("/api/v1/namespaces/{namespace}/services")),
-        false,
-    );
+    let services = Request::new(format!("/api/v1/namespaces/{namespace}/services"));
+    let mut has_failed = false;
     while let Ok(request) = services.list(&ListParams::default().match_any()) {
         let listed = client.request::<ServiceList>(request).await;
         let is_logged = std::mem::replace(&mut has_failed, listed.is_err());
@@ -129,6 +130,7 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
         let started = Instant::now();
         let pods = Api::namespaced(client.clone(), &namespace);
         let (error, was_listed) = watch_until_failure(pods, &namespace, &updates).await;
+
         let problem = format!("cannot watch the Pods of namespace {namespace}: {error}");
         if was_listed || problem != logged {
             tracing::warn!("{problem}; its instances stay as they are");
@@ -136,6 +138,7 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
         }
         let failed = (namespace.clone(), Update::Failed(problem));
         let _stopping = updates.send(failed).await;
+
         if started.elapsed() > RETRY_PAUSE_MAX {
             pause = RETRY_PAUSE_MIN;
         }
@@ -150,7 +153,9 @@ async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates)
         .labels(SERVICE)
         .page_size(PAGE_PODS);
     let mut events = pin!(watcher(pods, config.timeout(WATCH_SECONDS)));
-    let (mut list, mut was_listed) = (Vec::new(), false);
+
+    let mut list = Vec::new();
+    let mut was_listed = false;
     loop {
         let update = match events.next().await {
             Some(Ok(Event::Init)) => {
@@ -158,7 +163,7 @@ async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates)
                 continue;
             }
             Some(Ok(Event::InitApply(pod))) => {
-                list.push(Summary::of(&pod));
+                list.push(Summary::from_pod(&pod));
                 continue;
             }
             Some(Ok(Event::InitDone)) => {
@@ -166,7 +171,7 @@ async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates)
                 was_listed = true;
                 Update::Listed(std::mem::take(&mut list))
             }
-            Some(Ok(Event::Apply(pod))) => Update::Changed(Box::new(Summary::of(&pod))),
+            Some(Ok(Event::Apply(pod))) => Update::Changed(Box::new(Summary::from_pod(&pod))),
             Some(Ok(Event::Delete(pod))) => Update::Deleted(pod.name_any()),
             Some(Err(error)) => return (describe(&error), was_listed),
             None => return ("the watcher ended".to_owned(), was_listed),

@@ -51,6 +51,7 @@ pub(crate) async fn write_each(client: Client, mut wanted: watch::Receiver<Wante
         for write in wanted.borrow_and_update().values().flatten() {
             let progress = earlier.get(write).copied().unwrap_or(Progress::New);
             writes.insert(write.clone(), progress);
+
             let pause = match progress {
                 Progress::New => None,
                 Progress::Done { at } if at.elapsed() >= REPEAT_AFTER => None,
@@ -59,8 +60,10 @@ pub(crate) async fn write_each(client: Client, mut wanted: watch::Receiver<Wante
             };
             attempts.push(attempt(client.clone(), write.clone(), pause));
         }
+
         let attempts = stream::iter(attempts).buffer_unordered(WRITES_AT_ONCE);
         writes.extend(attempts.collect::<Vec<_>>().await);
+
         if let Ok(Err(_stopping)) = timeout(RETRY_PAUSE_MIN, wanted.changed()).await {
             return;
         }
@@ -80,6 +83,7 @@ async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> 
         }
         Err(error) => describe(&error),
     };
+
     match &write {
         _ if last_pause.is_some() => {}
         Write::OpenGate(pod) => tracing::warn!(%pod, "cannot open the readiness gate: {error}"),
@@ -87,6 +91,7 @@ async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> 
             tracing::warn!(%pod, "cannot create the Event {message:?}: {error}");
         }
     }
+
     let pause = last_pause.map_or(RETRY_PAUSE_MIN, |pause| (pause * 2).min(RETRY_PAUSE_MAX));
     let at = Instant::now();
     (write, Progress::Failed { at, pause })
@@ -102,6 +107,7 @@ async fn open_gate(client: Client, pod: &PodRef) -> kube::Result<()> {
             "lastTransitionTime": Time(Timestamp::now()),
         }] },
     }));
+
     let pods = Api::<Pod>::namespaced(client, &pod.namespace);
     let params = PatchParams::default();
     pods.patch_status(&pod.name, &params, &patch).await?;
@@ -118,6 +124,7 @@ async fn warn(client: Client, pod: &PodRef, warning: &Warning) -> kube::Result<(
         uid: Some(pod.uid.clone()),
         ..ObjectReference::default()
     };
+
     let Warning { reason, message } = warning;
     if events::write(client, object, &Event::warning(reason, message)).await? {
         tracing::warn!(%pod, "{message}");

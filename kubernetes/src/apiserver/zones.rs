@@ -31,7 +31,7 @@ struct Zones {
 #[derive(Default)]
 struct Entry {
     zone: String,
-    /// `None`: at once.
+    /// When the Node must be read next. `None`: at once.
     read_at: Option<Instant>,
 }
 
@@ -68,6 +68,7 @@ impl Zones {
     async fn read(&mut self, nodes: BTreeSet<String>) {
         let now = Instant::now();
         self.nodes.retain(|node, _| nodes.contains(node.as_str()));
+
         let mut reads = Vec::new();
         for node in nodes {
             let entry = self.nodes.entry(node.clone()).or_default();
@@ -76,6 +77,7 @@ impl Zones {
                 reads.push(read_zone(self.api.clone(), node));
             }
         }
+
         let mut missing = reads.len();
         let mut failure = None;
         let mut reads = stream::iter(reads).buffer_unordered(READS_AT_ONCE);
@@ -89,6 +91,7 @@ impl Zones {
                 Err(error) => failure = Some(describe(&error)),
             }
         }
+
         if missing > 0 {
             let failure = failure.unwrap_or_else(|| format!("no success within {READ_TIME_MAX:?}"));
             tracing::warn!(nodes = missing, "cannot read the zones of Nodes: {failure}");

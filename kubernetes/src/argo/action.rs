@@ -7,7 +7,7 @@ use trimtab_admin::rollout::Plan;
 #[derive(Debug, PartialEq)]
 pub(super) enum Action {
     Start(Box<Plan>),
-    /// With the id of the rollout.
+    /// Gives the canary all calls. Here and in the next two, the number is the id of the rollout.
     Promote(u64),
     Pause(u64),
     RollBack(u64),

@@ -20,11 +20,11 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
     if !(is_live(rollout) || is_of_pause || argo.is_aborted || service.shipped().is_some()) {
         return None;
     }
-    let (name, why) = (&argo.service, &rollout.message);
-    let (steps, step) = (
-        &rollout.plan().steps_basis_points,
-        rollout.step.map_or(0, |step| step as usize + 1),
-    );
+
+    let name = &argo.service;
+    let why = &rollout.message;
+    let steps = &rollout.plan().steps_basis_points;
+    let step = rollout.step.map_or(0, |step| step as usize + 1);
     let share = step.checked_sub(1).and_then(|index| steps.get(index));
     let share = Percent::from_basis_points(share.copied().unwrap_or_default());
     let commands = |verb| {
@@ -32,6 +32,7 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
             "To continue: trimtab rollout {verb} {name} {canary}. To go back: trimtab rollback {name} {canary}"
         )
     };
+
     let mut event = match rollout.state() {
         RolloutState::Passed | RolloutState::Failed | RolloutState::Inconclusive => return None,
         RolloutState::Starting | RolloutState::Unspecified => Event::normal(
@@ -71,27 +72,29 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
             Event::warning("TakenOver", format!("{canary} is no longer judged: {why}"))
         }
     };
+
     event.key += &format!(".{}.{step}", rollout.id);
     Some(event)
 }
 
 /// What an action has done, unless [`progress`] shows it.
 pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> Option<Event> {
-    let (stable, new) = (&argo.stable.group, &argo.new.group);
+    let stable = &argo.stable.group;
+    let new = &argo.new.group;
     let has_calls = format!("{stable} has all calls, because it is the stable release of Argo");
+    let stable_was_control = before.newest().is_some_and(|(rollout, _)| {
+        rollout
+            .targets
+            .iter()
+            .any(|target| target.controls.contains(stable))
+    });
+
     let mut event = match (action, before.group(stable).map(|group| group.state())) {
         (Action::SwitchToStable, Some(GroupState::RolledBack)) => Event::warning(
             "NotJudged",
             format!("{has_calls}. It was rolled back before"),
         ),
-        (Action::SwitchToStable, _)
-            if before.newest().is_none_or(|(rollout, _)| {
-                rollout
-                    .targets
-                    .iter()
-                    .all(|target| !target.controls.contains(stable))
-            }) =>
-        {
+        (Action::SwitchToStable, _) if !stable_was_control => {
             Event::warning("NotJudged", format!("Not judged: {has_calls}"))
         }
         (Action::SwitchToStable | Action::RollBack(_), _) => Event::normal("Switched", has_calls),
@@ -108,6 +111,7 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
         ),
         _ => return None,
     };
+
     event.key += &format!(".{}", before.status.route_revision);
     Some(event)
 }
@@ -121,7 +125,10 @@ pub(super) fn invalid_plan(error: &str) -> Event {
 }
 
 pub(super) fn stable_not_ready(argo: &Releases, ready: usize, needed: usize) -> Event {
-    let (name, stable, new) = (&argo.service, &argo.stable.group, &argo.new.group);
+    let name = &argo.service;
+    let stable = &argo.stable.group;
+    let new = &argo.new.group;
+
     let waits = format!(
         "The stable release {stable} gets all calls when {needed} of its Pods are ready. It has {ready}"
     );
@@ -138,7 +145,8 @@ pub(super) fn stable_not_ready(argo: &Releases, ready: usize, needed: usize) -> 
 }
 
 pub(super) fn rolled_back_early(argo: &Releases) -> Event {
-    let (name, new) = (&argo.service, &argo.new.group);
+    let name = &argo.service;
+    let new = &argo.new.group;
     let message = format!(
         "{new} was rolled back by hand. Revert the commit. Or judge it: \
          trimtab rollout start {name} {new} --retry"
@@ -147,7 +155,10 @@ pub(super) fn rolled_back_early(argo: &Releases) -> Event {
 }
 
 pub(super) fn needs_decision(argo: &Releases, why: &str) -> Event {
-    let (name, stable, new) = (&argo.service, &argo.stable.group, &argo.new.group);
+    let name = &argo.service;
+    let stable = &argo.stable.group;
+    let new = &argo.new.group;
+
     let message = format!(
         "{why}. To finish: trimtab switch {name} {new} && trimtab teardown {name} {stable} --wait. \
          To go back: trimtab rollback {name} {new}"
@@ -156,7 +167,8 @@ pub(super) fn needs_decision(argo: &Releases, why: &str) -> Event {
 }
 
 pub(super) fn switched_by_hand(argo: &Releases, service: &ServiceState, delay: Duration) -> Event {
-    let (new, seconds) = (&argo.new.group, delay.as_secs());
+    let new = &argo.new.group;
+    let seconds = delay.as_secs();
     let message =
         format!("{new} has all calls. The old release is torn down {seconds} s after that change");
     match service.shipped() {

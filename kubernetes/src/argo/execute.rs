@@ -29,14 +29,15 @@ impl Controller {
         let current = self
             .api(&releases.origin.namespace)
             .get_opt(&argo.name_any())
-            .await;
-        let current = current.map_err(|error| describe(&error))?;
+            .await
+            .map_err(|error| describe(&error))?;
         if current.and_then(|current| current.resource_version()) != argo.resource_version() {
             return Ok(false);
         }
         tracing::debug!(service = %releases.service, "trying to {action}");
 
-        let (service, stable) = (releases.service.clone(), releases.stable.group.clone());
+        let service = releases.service.clone();
+        let stable = releases.stable.group.clone();
         let expected_route_revision = Some(state.status.route_revision);
         let options = |reason: &str, force| ChangeOptions {
             actor: "Argo Rollouts".to_owned(),
@@ -58,6 +59,7 @@ impl Controller {
                     .map(drop)
             }
         };
+
         let result = match action {
             Action::Start(plan) => {
                 let canaries = vec![GroupRef {
@@ -69,6 +71,7 @@ impl Controller {
                     plan: (**plan).clone(),
                     replace: false,
                 };
+
                 let mut options = options(releases.pause.as_deref().unwrap_or_default(), false);
                 // Two processes can both be active for a moment. With one id they start one
                 // rollout.
@@ -112,6 +115,7 @@ impl Controller {
             }
             Action::AbortArgo => return self.patch(argo, json!({ "abort": true })).await,
         };
+
         match result {
             Ok(()) => Ok(true),
             Err(Error::Conflict(_)) => Ok(false),

@@ -90,8 +90,9 @@ impl Spec {
                 .chars()
                 .take_while(|c| *c != '\n');
             // An annotation can have 256 KiB.
-            String::from_iter(first_line.take(256))
+            first_line.take(256).collect::<String>()
         })?;
+
         let mut plan = flags.plan.plan();
         plan.teardown_after.get_or_insert(TEARDOWN_AFTER);
         // That Service sends its calls to the old release until Argo resumes.
@@ -102,7 +103,9 @@ impl Spec {
 
 /// The settings with which a release can get calls without a verdict.
 pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
-    let (canary, mut warnings) = (&argo.spec.strategy["canary"], Vec::new());
+    let canary = &argo.spec.strategy["canary"];
+    let mut warnings = Vec::new();
+
     let steps = json!([{ "setCanaryScale": { "weight": 100 } }, { "pause": {} }]);
     if canary["steps"] != steps || canary["trafficRouting"] != json!({}) {
         let message = format!(
@@ -111,6 +114,7 @@ pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
         );
         warnings.push(Event::warning("UnsupportedStrategy", message));
     }
+
     // Argo removes a replaced release at once, unless this Service still selects it. That is faster
     // than the sync can make that release the stable one.
     if !canary["canaryService"].is_string() {
@@ -119,10 +123,12 @@ pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
                        that selects the Pods, and name it in canaryService";
         warnings.push(Event::warning("NoCanaryService", message));
     }
+
     if argo.spec.rollback_window.is_some() {
         let message = "With rollbackWindow, an earlier image gets all calls without a verdict, \
                        also one that was rolled back. Remove that field";
         warnings.push(Event::warning("RollbackWindow", message));
     }
+
     warnings
 }

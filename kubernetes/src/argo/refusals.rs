@@ -39,6 +39,7 @@ impl Refusals {
     pub(super) fn record(&mut self, uid: String, attempt: Attempt, now: Instant) {
         // This also forgets the Rollouts that were deleted.
         self.0.retain(|_, last| now < last.at + 2 * PAUSE_MAX);
+
         let last = self.0.get(&uid).filter(|last| last.attempt == attempt);
         let pause = last.map_or(PAUSE_MIN, |last| PAUSE_MAX.min(2 * last.pause));
         self.0.insert(

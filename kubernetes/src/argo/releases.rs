@@ -15,7 +15,7 @@ use crate::inventory::Snapshot;
 #[derive(Debug)]
 pub(super) struct Releases {
     pub(super) service: String,
-    /// Of its own Pods.
+    /// The source, namespace and workload of the Rollout's own Pods.
     pub(super) origin: InstanceOrigin,
     pub(super) stable: Release,
     /// Equal to `stable` between two releases.
@@ -40,9 +40,11 @@ pub(super) struct Release {
 }
 
 impl Releases {
+    /// Finds the stable and the new release of a Rollout among the Pods of `snapshot`.
+    ///
     /// # Errors
     /// The sync does not follow this Rollout. There is an Event if a person must act.
-    pub(super) fn of(
+    pub(super) fn new(
         argo: &ArgoRollout,
         source: &str,
         snapshot: &Snapshot,
@@ -56,14 +58,14 @@ impl Releases {
             .namespaces
             .get(&origin.namespace)
             .is_some_and(String::is_empty);
-        let status = argo
-            .status
-            .as_ref()
-            .filter(|status| is_listed && !status.stable_hash.is_empty())
-            .ok_or(None)?;
+        let status = match &argo.status {
+            Some(status) if is_listed && !status.stable_hash.is_empty() => status,
+            _ => return Err(None),
+        };
+
         let (services, pods) = pods_of(&origin, snapshot);
-        let [stable, new] =
-            [&status.stable_hash, &status.new_hash].map(|hash| Release::of(hash, &pods));
+        let stable = Release::new(&status.stable_hash, &pods);
+        let new = Release::new(&status.new_hash, &pods);
         let pause = status
             .waits_since()
             .map(|since| format!("Argo paused {} at {since}", status.new_hash));
@@ -76,7 +78,9 @@ impl Releases {
                 .any(|pod| pod.group == status.stable_hash)
                 .then(|| not_followed(problem)));
         };
-        let service = match Vec::from_iter(services).as_slice() {
+
+        let services: Vec<&str> = services.into_iter().collect();
+        let service = match services.as_slice() {
             [] => {
                 return Err(
                     pause.map(|_| not_followed("no running Pod has the label trimtab/service"))
@@ -93,6 +97,7 @@ impl Releases {
                 return Err(Some(not_followed(&problem)));
             }
         };
+
         let hashes = pods.iter().filter_map(|pod| {
             let hash = pod.metadata.get(TEMPLATE_KEY)?;
             Some((pod.group.clone(), hash.clone()))
@@ -119,15 +124,17 @@ impl Releases {
 }
 
 impl Release {
-    fn of(hash: &String, pods: &[&Instance]) -> Self {
-        let own = || {
+    fn new(hash: &String, pods: &[&Instance]) -> Self {
+        let with_hash = || {
             pods.iter()
                 .filter(|pod| pod.metadata.get(TEMPLATE_KEY) == Some(hash))
         };
-        let group = own().map(|pod| &pod.group).find(|group| !group.is_empty());
+        let group = with_hash()
+            .map(|pod| &pod.group)
+            .find(|group| !group.is_empty());
         Self {
             group: group.unwrap_or(hash).clone(),
-            ready: own()
+            ready: with_hash()
                 .filter(|pod| pod.status() == InstanceStatus::Ready)
                 .count(),
         }
@@ -139,13 +146,17 @@ fn pods_of<'a>(
     origin: &InstanceOrigin,
     snapshot: &'a Snapshot,
 ) -> (BTreeSet<&'a str>, Vec<&'a Instance>) {
-    let (mut services, mut pods) = (BTreeSet::new(), Vec::new());
+    let mut services = BTreeSet::new();
+    let mut pods = Vec::new();
     for (service, set) in &snapshot.services {
-        let all = set.iter().map(|member| &member.instance);
-        let own =
-            all.filter(|pod| pod.workload == origin.workload && pod.namespace == origin.namespace);
-        for pod in own.flat_map(|pod| &pod.instance) {
-            services.extend((pod.status() != InstanceStatus::Draining).then_some(service.as_str()));
+        let in_workload = set
+            .iter()
+            .map(|member| &member.instance)
+            .filter(|pod| pod.workload == origin.workload && pod.namespace == origin.namespace);
+        for pod in in_workload.flat_map(|pod| &pod.instance) {
+            if pod.status() != InstanceStatus::Draining {
+                services.insert(service.as_str());
+            }
             pods.push(pod);
         }
     }

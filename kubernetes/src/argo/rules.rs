@@ -26,28 +26,32 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
             events: vec![not_followed(&problem)],
         };
     }
-    let mut events = Vec::from_iter(events::progress(argo, service));
-    events.extend(
-        argo.plan
-            .as_ref()
-            .err()
-            .map(|error| events::invalid_plan(error)),
-    );
-    let action = next(argo, service).map_err(|event| events.push(event));
-    Decision {
-        action: action.unwrap_or_default(),
-        events,
+
+    let mut events: Vec<Event> = events::progress(argo, service).into_iter().collect();
+    if let Err(error) = &argo.plan {
+        events.push(events::invalid_plan(error));
     }
+
+    let action = match next(argo, service) {
+        Ok(action) => action,
+        Err(event) => {
+            events.push(event);
+            None
+        }
+    };
+    Decision { action, events }
 }
 
 /// Any Pod can have the label of any service. So a label gives a Rollout no right.
 fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
-    let (name, own) = (&argo.service, &argo.origin);
+    let name = &argo.service;
+    let own = &argo.origin;
     if service.status.instances.is_empty() {
         return Some(format!(
             "{name} has no instances. The Events of the Pods say why"
         ));
     }
+
     service
         .status
         .instances
@@ -68,17 +72,21 @@ fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
 }
 
 fn next(argo: &Releases, service: &ServiceState) -> Next {
-    let (stable, new) = (argo.stable.group.as_str(), argo.new.group.as_str());
-    let is_wanted = |group: &str| group == stable || group == new && !argo.is_aborted;
+    let stable = argo.stable.group.as_str();
+    let new = argo.new.group.as_str();
+    let is_wanted = |group: &str| group == stable || (group == new && !argo.is_aborted);
+
     if let Some(hash) = replaced_before_teardown(argo, service) {
         return Ok(Some(Action::MakeStable(hash.to_owned())));
     }
+
     if let Some((rollout, canary)) = service.newest() {
         let is_shipped = rollout.state() == RolloutState::Done && service.has_all_calls(canary);
         let returns_to_stable = rollout
             .targets
             .iter()
             .all(|target| target.can_roll_back && target.controls == [stable]);
+
         if is_live(rollout) && canary == stable {
             return Ok(Some(Action::Promote(rollout.id)));
         }
@@ -97,25 +105,26 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
             return Ok(Some(Action::AbortArgo));
         }
     }
-    if service
-        .status
-        .route()
-        .weights
-        .iter()
-        .any(|weight| !is_wanted(&weight.group))
-    {
+
+    let weights = &service.status.route().weights;
+    if weights.iter().any(|weight| !is_wanted(&weight.group)) {
         return switch(argo, service);
     }
-    let Some(pause) = argo.pause.as_ref().filter(|_| !argo.is_paused_by_user) else {
+
+    if argo.is_paused_by_user {
+        return Ok(None);
+    }
+    let Some(pause) = &argo.pause else {
         return Ok(None);
     };
-    if service.has_all_calls(new) {
-        finish(argo, service)
-    } else if !service
+
+    let has_started = service
         .rollouts
         .iter()
-        .any(|rollout| rollout.reason == *pause)
-    {
+        .any(|rollout| rollout.reason == *pause);
+    if service.has_all_calls(new) {
+        finish(argo, service)
+    } else if !has_started {
         start(argo, service)
     } else if service.weight(new) == 0 {
         Ok(Some(Action::AbortArgo))
@@ -133,12 +142,16 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
 /// Argo would remove the Pods of this release, and keep those of the old one, which may be the
 /// cause of an incident. A revert is different: it asks for the old release.
 fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> Option<&'a str> {
-    let (stable, new) = (&argo.stable.group, &argo.new.group);
+    let stable = &argo.stable.group;
+    let new = &argo.new.group;
     if new == stable || service.rollouts.first().is_some_and(is_live) {
         return None;
     }
-    let mut groups = argo.hashes.iter();
-    let (group, hash) = groups.find(|(group, _)| service.has_all_calls(group))?;
+
+    let (group, hash) = argo
+        .hashes
+        .iter()
+        .find(|(group, _)| service.has_all_calls(group))?;
     (group != stable && group != new).then_some(hash)
 }
 
@@ -159,13 +172,16 @@ fn switch(argo: &Releases, service: &ServiceState) -> Next {
         Some(group) if group.state() == GroupState::Retiring => argo.stable.ready,
         group => group.map_or(0, |group| group.ready as usize),
     };
+
     let serving = service
         .status
         .groups
         .iter()
-        .filter(|group| service.weight(&group.name) > 0);
-    let serving = serving.map(|group| group.ready as usize).max();
+        .filter(|group| service.weight(&group.name) > 0)
+        .map(|group| group.ready as usize)
+        .max();
     let needed = argo.replicas.min(serving.unwrap_or_default()).max(1);
+
     if ready < needed {
         return Err(events::stable_not_ready(argo, ready, needed));
     }
@@ -180,6 +196,7 @@ fn finish(argo: &Releases, service: &ServiceState) -> Next {
         None if argo.stable.ready > 0 => return Ok(None),
         _ => return Ok(Some(Action::ResumeArgo)),
     }
+
     if let Some(shipped) = service.shipped() {
         if shipped.teardown_in.is_some() {
             return Ok(None);
@@ -191,14 +208,15 @@ fn finish(argo: &Releases, service: &ServiceState) -> Next {
             ));
         }
     }
+
     let planned = argo.plan.as_ref().ok().and_then(|plan| plan.teardown_after);
     let delay = planned.unwrap_or(TEARDOWN_AFTER);
     if service.route_age < delay {
         return Err(events::switched_by_hand(argo, service, delay));
     }
-    match service
-        .status
-        .alarms
+
+    let alarms = &service.status.alarms;
+    match alarms
         .iter()
         .find(|alarm| alarm.severity() != Severity::Warning)
     {

@@ -17,13 +17,19 @@ pub(super) fn bypasses<'a>(
     for pod in pods {
         by_service.entry(&pod.1.service).or_default().push(*pod);
     }
-    let has_groups =
-        |pods: &Pods<'_>| BTreeSet::from_iter(pods.iter().map(|(_, pod)| pod.group())).len() > 1;
+
+    let has_groups = |pods: &Pods<'_>| {
+        let groups: BTreeSet<&str> = pods.iter().map(|(_, pod)| pod.group()).collect();
+        groups.len() > 1
+    };
     let mut found = HashMap::new();
     for pods in by_service.values().filter(|pods| has_groups(pods)) {
         for service in services {
-            let reached =
-                Vec::from_iter(pods.iter().copied().filter(|(_, pod)| service.reaches(pod)));
+            let reached: Vec<_> = pods
+                .iter()
+                .copied()
+                .filter(|(_, pod)| service.reaches(pod))
+                .collect();
             if has_groups(&reached) {
                 found.extend(reached.into_iter().map(|(pod, _)| (pod, service.name())));
             }
@@ -38,6 +44,7 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
              reach a dark or rolled-back release. Point it at the gateway, or select only one group");
         (pod, Warning { reason: "WeightsBypassed", message })
     });
+
     let replacing = replacements(pods).map(|pod| {
         let message =
             "Not judged: Kubernetes replaces the Pods of this group. To have a release judged, \
@@ -51,16 +58,19 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
             },
         )
     });
+
     bypassed.chain(replacing).collect()
 }
 
 /// The Pods whose template differs from that of the oldest Pod of their workload and group.
 fn replacements<'a>(pods: &Pods<'a>) -> impl Iterator<Item = &'a PodRef> {
-    let (mut by_age, mut oldest) = (pods.to_vec(), HashMap::new());
+    let mut by_age = pods.to_vec();
     by_age.sort_by_key(|(_, pod)| pod.created);
+
+    let mut oldest = HashMap::new();
     by_age.into_iter().filter_map(move |(reference, pod)| {
         let (workload, template) = pod.template()?;
-        (*oldest.entry((workload, pod.group())).or_insert(template) != template)
-            .then_some(reference)
+        let oldest_template = *oldest.entry((workload, pod.group())).or_insert(template);
+        (template != oldest_template).then_some(reference)
     })
 }

@@ -36,7 +36,7 @@ pub(super) enum Health {
 }
 
 impl Health {
-    pub(super) fn of(pod: &Pod) -> Self {
+    pub(super) fn from_pod(pod: &Pod) -> Self {
         let reason = condition(pod, READY).and_then(|ready| ready.reason.as_deref());
         let status = if pod.metadata.is_being_deleted {
             InstanceStatus::Draining
@@ -67,7 +67,7 @@ impl Health {
 pub(super) fn reason(pod: &Pod, problem: Option<String>) -> String {
     let runs = |container: &ContainerStatus| container.state.running.started_at.0.is_some();
     let containers = &pod.status.container_statuses;
-    match Health::of(pod) {
+    match Health::from_pod(pod) {
         Health::Constant(InstanceStatus::Ready) => String::new(),
         Health::Constant(InstanceStatus::Draining) => "its Pod is being deleted".to_owned(),
         Health::Constant(InstanceStatus::Suspect) => {
@@ -94,10 +94,13 @@ fn closed_gate(pod: &Pod) -> Option<&str> {
 /// probe changes both conditions at once.
 fn first_probe_due(pod: &Pod) -> Option<Timestamp> {
     let since = |kind| condition(pod, kind)?.last_transition_time.0;
-    let (lost, returned) = (since(READY)?, since(CONTAINERS_READY)?);
+    let lost = since(READY)?;
+    let returned = since(CONTAINERS_READY)?;
+
     let started = |container: &ContainerStatus| container.state.running.started_at.0;
     let mut containers = pod.status.container_statuses.iter();
     let kept_running = containers.all(|c| started(c).is_some_and(|started| started < lost));
+
     let due = returned.checked_add(FIRST_PROBE_WITHIN).ok()?;
     (lost < returned && kept_running).then_some(due)
 }

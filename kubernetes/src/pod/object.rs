@@ -28,7 +28,7 @@ pub(crate) struct Pod {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(from = "MetadataFields")]
 pub(super) struct Metadata {
-    /// Without times.
+    /// The metadata without its times, which `k8s-openapi` cannot always parse.
     object: ObjectMeta,
     pub(super) created: Time,
     pub(super) is_being_deleted: bool,

@@ -56,7 +56,7 @@ impl Settings {
         })
     }
 
-    pub(super) fn of(pod: &Pod) -> Result<Self, Warning> {
+    pub(super) fn from_pod(pod: &Pod) -> Result<Self, Warning> {
         let labels = Pairs {
             pairs: pod.labels(),
             kind: "label",
@@ -67,12 +67,14 @@ impl Settings {
             kind: "annotation",
             reason: "InvalidAnnotation",
         };
+
         let service = labels.read(SERVICE, NAME_RULE, |value| {
             is_name(value).then(|| value.to_owned())
         })?;
         let group = labels.read(GROUP, "the name of a release, such as v42", |value| {
             is_name(&value.to_ascii_lowercase()).then(|| value.to_owned())
         })?;
+
         let rule = "a number from 1 to 65535, or the name of a TCP port of a container";
         let port = annotations.read(PORT, rule, |value| selected_port(pod, value))?;
         let capacity = annotations.read(CAPACITY, "a number from 1 to 10000", |value| {
@@ -83,13 +85,15 @@ impl Settings {
             matches!(value, "http1" | "http2").then(|| value.to_owned())
         })?;
         let serves_tls = annotations.read(SERVES_TLS, "true or false", |v| v.parse().ok())?;
+
         let rule = format!("off, {}", metrics_endpoint::RULE);
-        let metrics = annotations.read(METRICS, &rule, |value| match value {
+        let metrics_annotation = annotations.read(METRICS, &rule, |value| match value {
             "off" => Some(None),
             _ => metrics_endpoint::parse(value).map(|_| Some(value.to_owned())),
         })?;
-        let metrics = metrics.unwrap_or_else(|| prometheus_endpoint(pod));
+        let metrics = metrics_annotation.unwrap_or_else(|| prometheus_endpoint(pod));
         let probes = metrics.as_ref().and_then(|_| probe_paths(pod));
+
         let metadata = [
             ("trimtab.protocol", protocol),
             (metrics_endpoint::KEY, metrics),
@@ -157,6 +161,7 @@ fn prometheus_endpoint(pod: &Pod) -> Option<String> {
             .map(String::as_str)
     };
     get("scrape").filter(|scrape| *scrape == "true")?;
+
     let port = match get("port") {
         Some(port) => format!(":{}", selected_port(pod, port)?),
         None => String::new(),
@@ -179,8 +184,11 @@ fn probe_paths(pod: &Pod) -> Option<String> {
         .flat_map(|container| [&container.readiness_probe, &container.liveness_probe]);
     let paths =
         probes.filter_map(|probe| metrics_endpoint::parse(probe.http_get.path.split('?').next()?));
-    let paths = BTreeSet::from_iter(paths.map(|(_, path)| path).take(2));
-    (!paths.is_empty()).then(|| Vec::from_iter(paths).join(","))
+    let distinct: BTreeSet<_> = paths.map(|(_, path)| path).take(2).collect();
+    if distinct.is_empty() {
+        return None;
+    }
+    Some(distinct.into_iter().collect::<Vec<_>>().join(","))
 }
 
 /// The port with this number or name. A name can also be that of a sidecar's port.
@@ -209,10 +217,17 @@ fn only_port(pod: &Pod) -> Result<u16, Warning> {
         .flat_map(tcp_ports)
         .filter_map(|port| u16::try_from(port.container_port).ok())
         .collect();
-    let (count, containers) = (ports.len(), pod.spec.containers.len());
+    let count = ports.len();
+    let containers = pod.spec.containers.len();
+
     // With several containers, the only port can be that of a sidecar.
-    let only = ports.pop_first().filter(|_| count == 1 && containers == 1);
-    only.ok_or_else(|| Warning {
+    if count == 1
+        && containers == 1
+        && let Some(port) = ports.pop_first()
+    {
+        return Ok(port);
+    }
+    Err(Warning {
         reason: "UnknownPort",
         message: format!(
             "The port is not clear (containers: {containers}, TCP ports: {count}). Set the annotation \

@@ -57,7 +57,7 @@ fn unmet(kind: &str, reason: Option<&str>, since: i64) -> Value {
 }
 
 fn source_instance(changes: Value, now: i64) -> SourceInstance {
-    let running = Summary::of(&pod_with(changes)).running;
+    let running = Summary::from_pod(&pod_with(changes)).running;
     running.unwrap().instance("west", time(now))
 }
 
@@ -70,7 +70,7 @@ fn status(conditions: &[Value]) -> InstanceStatus {
 }
 
 fn reasons(changes: Value) -> Vec<&'static str> {
-    let warnings = Summary::of(&pod_with(changes)).warnings;
+    let warnings = Summary::from_pod(&pod_with(changes)).warnings;
     warnings.iter().map(|warning| warning.reason).collect()
 }
 
@@ -148,7 +148,7 @@ fn invalid_setting_gives_a_short_warning_and_no_new_instance() {
         ("annotations", "trimtab/protocol", "grpc"),
         ("annotations", "trimtab/serves-tls", "yes\n"),
     ] {
-        let summary = Summary::of(&pod_with(json!({ "metadata": { kind: { key: value } } })));
+        let summary = Summary::from_pod(&pod_with(json!({ "metadata": { kind: { key: value } } })));
         let keeps = summary
             .running
             .as_ref()
@@ -183,7 +183,7 @@ fn pod_without_address_or_after_its_end_is_no_instance() {
         json!({ "phase": "Succeeded" }),
         json!({ "phase": "Failed" }),
     ] {
-        let summary = Summary::of(&pod_with(json!({ "status": status })));
+        let summary = Summary::from_pod(&pod_with(json!({ "status": status })));
         assert!(summary.running.is_none(), "{status}");
     }
 }
@@ -318,7 +318,7 @@ fn port_of_a_sidecar_is_not_guessed_and_a_job_is_no_instance() {
     );
     let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "migrate", "uid": "1" });
     let job = pod_with(json!({ "metadata": { "ownerReferences": [owner] } }));
-    assert!(Summary::of(&job).running.is_none());
+    assert!(Summary::from_pod(&job).running.is_none());
 }
 
 #[test]

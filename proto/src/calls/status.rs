@@ -93,11 +93,7 @@ impl Status {
                 .ok()
                 .map(Status::http);
         }
-        fn letters(name: &str) -> impl Iterator<Item = u8> {
-            name.bytes()
-                .filter(|byte| *byte != b'_')
-                .map(|byte| byte.to_ascii_uppercase())
-        }
+
         let label = if label == "Canceled" {
             "CANCELLED"
         } else {
@@ -154,6 +150,13 @@ impl Status {
     pub fn is_unknown_method(self) -> bool {
         matches!(self.0, 12 | 404)
     }
+}
+
+/// The letters of a name in upper case, so that `NotFound` equals `NOT_FOUND`.
+fn letters(name: &str) -> impl Iterator<Item = u8> {
+    name.bytes()
+        .filter(|byte| *byte != b'_')
+        .map(|byte| byte.to_ascii_uppercase())
 }
 
 impl fmt::Display for Status {

@@ -1,6 +1,6 @@
 //! Counts the calls from each release to each other service, on one replica.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use trimtab_proto::internal::v1::{DependencyCalls, DependencyTotals};
@@ -58,8 +58,8 @@ struct Entry {
 
 impl Calls {
     /// The requests of a report.
-    pub fn of(load: &Load) -> Calls {
-        let requests = Rate::of_requests(load);
+    pub fn from_load(load: &Load) -> Calls {
+        let requests = Rate::from_requests(load);
         let calls = requests.calls.min(COUNT_MAX);
         Calls {
             calls,
@@ -70,7 +70,7 @@ impl Calls {
     }
 
     /// Calls that have all succeeded, and took `latency` together.
-    pub fn of_successes(calls: u64, latency: Duration) -> Calls {
+    pub fn from_successes(calls: u64, latency: Duration) -> Calls {
         let calls = calls.min(COUNT_MAX);
         let latency_micros = latency.as_micros().min(1 << 46) as u64;
         Calls {
@@ -101,12 +101,12 @@ impl Calls {
             .map(Duration::from_micros)
     }
 
-    fn combine(self, other: Calls, with: fn(u64, u64) -> u64) -> Calls {
+    fn combine(self, other: Calls, operation: fn(u64, u64) -> u64) -> Calls {
         Calls {
-            calls: with(self.calls, other.calls),
-            errors: with(self.errors, other.errors),
-            timed_calls: with(self.timed_calls, other.timed_calls),
-            latency_micros: with(self.latency_micros, other.latency_micros),
+            calls: operation(self.calls, other.calls),
+            errors: operation(self.errors, other.errors),
+            timed_calls: operation(self.timed_calls, other.timed_calls),
+            latency_micros: operation(self.latency_micros, other.latency_micros),
         }
     }
 
@@ -154,6 +154,7 @@ impl Dependencies {
                     .is_some_and(|(at, _)| *at + KEPT_FOR > now)
             });
         }
+
         let key = (source.clone(), service.clone());
         if calls.calls > 0
             && (self.entries.len() < DEPENDENCIES_MAX || self.entries.contains_key(&key))
@@ -170,29 +171,32 @@ impl Dependencies {
         callers: &[ServiceName],
         all: bool,
     ) -> Vec<DependencyTotals> {
-        let callers = std::collections::HashSet::<&ServiceName>::from_iter(callers);
-        let messages = self
-            .entries
-            .iter()
-            .filter_map(|((source, service), entry)| {
-                let (release, recent) = (source.release.as_ref(), entry.recent(now));
-                let is_wanted = recent.errors > 0
-                    || all && recent.calls > 0
-                    || release.is_some_and(|own| callers.contains(&own.service));
-                is_wanted.then(|| DependencyTotals {
-                    caller_service: release
-                        .map(|own| own.service.to_string())
-                        .unwrap_or_default(),
-                    caller_group: release
-                        .and_then(|own| Some(own.group.as_ref()?.to_string()))
-                        .unwrap_or_default(),
-                    service: service.to_string(),
-                    is_verified: source.is_verified,
-                    total: Some(entry.total.to_message()),
-                    recent: Some(recent.to_message()),
-                })
+        let callers: HashSet<&ServiceName> = callers.iter().collect();
+
+        let mut messages = Vec::new();
+        for ((source, service), entry) in &self.entries {
+            let release = source.release.as_ref();
+            let recent = entry.recent(now);
+            let is_wanted = recent.errors > 0
+                || all && recent.calls > 0
+                || release.is_some_and(|caller| callers.contains(&caller.service));
+            if !is_wanted {
+                continue;
+            }
+
+            let group = release.and_then(|caller| caller.group.as_ref());
+            messages.push(DependencyTotals {
+                caller_service: release
+                    .map(|caller| caller.service.to_string())
+                    .unwrap_or_default(),
+                caller_group: group.map(ToString::to_string).unwrap_or_default(),
+                service: service.to_string(),
+                is_verified: source.is_verified,
+                total: Some(entry.total.to_message()),
+                recent: Some(recent.to_message()),
             });
-        messages.collect()
+        }
+        messages
     }
 }
 

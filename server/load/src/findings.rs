@@ -61,7 +61,7 @@ pub struct Finding {
     pub message: String,
     /// Further sentences of that form.
     pub details: Vec<String>,
-    /// For [`Subject::Service`]: the release that has had all calls.
+    /// The release that has had all calls, if the subject is [`Subject::Service`].
     pub only_release: Option<GroupName>,
     /// The release that it was compared with.
     pub better: Option<GroupName>,
@@ -161,14 +161,14 @@ impl Evidence<'_> {
             add_if_new(&mut findings, finding);
         }
 
-        let of_service = self.long.all.iter().filter_map(|window| {
+        let about_service = self.long.all.iter().filter_map(|window| {
             Some((window, self.long_calls(scope, window).failure_of_service()?))
         });
-        let of_releases = self.long.comparable().iter().flat_map(|window| {
+        let about_releases = self.long.comparable().iter().flat_map(|window| {
             let findings = self.long_calls(scope, window).comparisons();
             findings.into_iter().map(move |finding| (window, finding))
         });
-        for (window, finding) in of_releases.chain(of_service) {
+        for (window, finding) in about_releases.chain(about_service) {
             if self.still_applies(scope, &finding.subject, window.length) {
                 let message = format!("{}{}", finding.message, in_the_last(window.length));
                 add_if_new(
@@ -217,6 +217,7 @@ impl Evidence<'_> {
         {
             return None;
         }
+
         let window = self.long.all.last()?;
         let calls = self.long_calls(scope, window);
         let longest = calls.excess(&subject);

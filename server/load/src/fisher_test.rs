@@ -14,7 +14,8 @@ pub(crate) fn chance(table: [[u64; 2]; 2]) -> f64 {
 /// The probability of all tables in which two cells are higher and two lower, relative to that of
 /// this table. It can be infinite.
 fn tail([a, d]: [f64; 2], [b, c]: [f64; 2]) -> f64 {
-    let (mut term, mut sum) = (1.0, 0.0_f64);
+    let mut term = 1.0;
+    let mut sum = 0.0_f64;
     for moved in (0..TERMS_MAX).map(|moved| moved as f64) {
         term *= (b - moved) * (c - moved) / ((a + moved + 1.0) * (d + moved + 1.0));
         sum += term;

@@ -52,12 +52,12 @@ struct Period {
 #[derive(Debug)]
 struct Row {
     group: Arc<Group>,
-    /// For rollouts: the attempts that followed the weights. A latency of 0 is not known.
+    /// The attempts that followed the weights. Rollouts use them. A latency of 0 is not known.
     calls: u32,
     errors: u32,
     client_faults: u32,
     mean_micros: u32,
-    /// For charts: all requests.
+    /// All requests. Charts show them.
     requests: u32,
     failed_requests: u32,
     p50_micros: u32,
@@ -78,6 +78,7 @@ impl History {
             .cursor
             .advance(poll, services.iter().copied())
             .unwrap_or_default();
+
         let known = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
         self.last_minutes.expire(now_ms);
@@ -85,15 +86,16 @@ impl History {
             let start_ms = self.polled_ms.unwrap_or(now_ms);
             self.last_minutes.add(service, start_ms..now_ms, calls);
 
-            for called in BTreeSet::from_iter(
-                calls
-                    .groups
-                    .keys()
-                    .chain(calls.by_name.keys())
-                    .chain(calls.scraped.keys()),
-            ) {
+            let called_groups: BTreeSet<&Called> = calls
+                .groups
+                .keys()
+                .chain(calls.by_name.keys())
+                .chain(calls.scraped.keys())
+                .collect();
+            for called in called_groups {
                 let [load, by_name] = [&calls.groups, &calls.by_name]
                     .map(|loads| loads.get(called).copied().unwrap_or_default());
+
                 let group = Group {
                     service: service.to_owned(),
                     called: called.clone(),
@@ -103,20 +105,26 @@ impl History {
                     .cloned()
                     .unwrap_or_else(|| Arc::new(group));
                 self.groups.insert(Arc::clone(&group));
+
                 let scraped = calls
                     .scraped
                     .get(called)
                     .filter(|scraped| scraped.calls > 0);
                 let row = Row::new(group, &load, scraped.unwrap_or(&load.merge(by_name)));
-                rows.extend((row.calls > 0 || row.requests > 0).then_some(row));
+                if row.calls > 0 || row.requests > 0 {
+                    rows.push(row);
+                }
             }
         }
-        let start_ms = self.polled_ms.replace(now_ms);
-        // The wall clock can be set back.
+
+        // Periods of the future are dropped too, because the wall clock can be set back.
         let kept_ms = now_ms.saturating_sub(KEPT_FOR.as_secs() * 1_000)..now_ms;
         self.periods
             .retain(|period| kept_ms.contains(&period.end_ms));
-        if let Some(start_ms) = start_ms.filter(|start_ms| *start_ms < now_ms) {
+
+        if let Some(start_ms) = self.polled_ms.replace(now_ms)
+            && start_ms < now_ms
+        {
             self.periods.push_back(Period {
                 start_ms,
                 end_ms: now_ms,
@@ -131,20 +139,22 @@ impl History {
     /// is the time before the first call.
     pub fn minutes(&self, service: &str, groups: &[GroupName], until_ms: u64) -> Vec<Summary> {
         let mut minutes: BTreeMap<u64, Summary> = BTreeMap::new();
-        for period in self
+        let periods = self
             .periods
             .iter()
             .skip_while(|period| period.rows_of(service).next().is_none())
-            .take_while(|period| period.end_ms <= until_ms)
-        {
+            .take_while(|period| period.end_ms <= until_ms);
+        for period in periods {
             let minute = minutes
                 .entry((until_ms - period.end_ms) / 60_000)
                 .or_default();
             minute.seconds += (period.end_ms - period.start_ms) as f64 / 1e3;
+
             let is_wanted =
                 |row: &&Row| row.group.called.iter().all(|group| groups.contains(group));
             for row in period.rows_of(service).filter(is_wanted) {
-                let (calls, faults) = (row.calls.into(), row.errors.into());
+                let calls = row.calls.into();
+                let faults = row.errors.into();
                 let mean =
                     (row.mean_micros > 0).then(|| Duration::from_micros(row.mean_micros.into()));
                 *minute = minute.merge(Summary::new(
@@ -154,6 +164,7 @@ impl History {
                 ));
             }
         }
+
         minutes
             .into_values()
             .filter(|minute| minute.failures.calls > 0)
@@ -163,7 +174,9 @@ impl History {
     /// The periods of a service that end after `after_ms`.
     pub fn of(&self, service: &str, after_ms: u64) -> LoadHistory {
         let timestamp = |ms| (UNIX_EPOCH + Duration::from_millis(ms)).into();
-        let first = (self.periods).partition_point(|period| period.end_ms <= after_ms);
+        let first = self
+            .periods
+            .partition_point(|period| period.end_ms <= after_ms);
         let periods = self.periods.range(first..).filter_map(|period| {
             let groups: Vec<GroupCalls> = period.rows_of(service).map(Row::message).collect();
             let length = Duration::from_millis(period.end_ms - period.start_ms);
@@ -174,7 +187,9 @@ impl History {
                 groups,
             })
         });
-        let (oldest, newest) = (self.periods.front(), self.periods.back());
+
+        let oldest = self.periods.front();
+        let newest = self.periods.back();
         LoadHistory {
             periods: periods.collect(),
             since: oldest.map(|period| timestamp(period.start_ms)),
@@ -196,7 +211,7 @@ impl Period {
 
 impl Row {
     fn new(group: Arc<Group>, load: &Load, all: &Load) -> Row {
-        let requests = Rate::of_requests(all);
+        let requests = Rate::from_requests(all);
         let narrow = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
         let micros = |share| {
             let latency = all.latencies.quantile(share);
@@ -218,11 +233,9 @@ impl Row {
     }
 
     fn message(&self) -> GroupCalls {
-        let latency = |micros: u32| {
-            Duration::from_micros(micros.into())
-                .try_into()
-                .ok()
-                .filter(|_| micros > 0)
+        let latency = |micros: u32| match micros {
+            0 => None,
+            _ => Duration::from_micros(micros.into()).try_into().ok(),
         };
         GroupCalls {
             group: self

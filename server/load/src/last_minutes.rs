@@ -36,9 +36,9 @@ const AFTER_SWITCH_MS: u64 = 30_000;
 /// The calls of all services.
 #[derive(Debug, Default)]
 pub struct LastMinutes {
-    /// By service, the oldest slice first.
+    /// The slices of each service, the oldest first.
     slices: HashMap<String, VecDeque<Slice>>,
-    /// By service.
+    /// The last switch of each service, while it is watched.
     switches: HashMap<String, Switch>,
 }
 
@@ -247,7 +247,7 @@ fn windows(slices: &VecDeque<Slice>, count: usize, now_ms: u64) -> Vec<Window> {
             length: Duration::from_millis(now_ms.saturating_sub(oldest.time_ms.start)),
             load: ServiceLoad {
                 instances: instances(within, &groups),
-                earlier: earlier.map(|(_, load)| Rate::of_requests(load)).sum(),
+                earlier: earlier.map(|(_, load)| Rate::from_requests(load)).sum(),
                 groups: groups.clone(),
                 ..ServiceLoad::default()
             },
@@ -308,7 +308,7 @@ impl Switch {
             }
             for (called, load) in &slice.groups {
                 if called.as_ref() != Some(group) {
-                    before = before.merge(Rate::of_requests(load));
+                    before = before.merge(Rate::from_requests(load));
                 }
             }
         }
@@ -332,7 +332,7 @@ impl Switch {
             && (end_ms <= self.at_ms + AFTER_SWITCH_MS || around.after.calls < AROUND_SWITCH_CALLS)
             && let Some(load) = load.groups.get(&Some(self.group.clone()))
         {
-            around.after = around.after.merge(Rate::of_requests(load));
+            around.after = around.after.merge(Rate::from_requests(load));
         }
     }
 }

@@ -56,8 +56,8 @@ pub struct Load {
 
 impl Load {
     /// Creates the counts of calls with one status.
-    pub fn of_status(status: Status, calls: u64) -> Load {
-        let with = |outcome| {
+    pub fn from_status(status: Status, calls: u64) -> Load {
+        let count = |outcome| {
             if status.outcome() == outcome {
                 calls
             } else {
@@ -65,11 +65,11 @@ impl Load {
             }
         };
         Load {
-            calls: calls - with(Outcome::Cancelled),
-            errors: with(Outcome::Failure),
-            client_errors: with(Outcome::ClientError),
-            redirects: with(Outcome::Redirect),
-            cancelled: with(Outcome::Cancelled),
+            calls: calls - count(Outcome::Cancelled),
+            errors: count(Outcome::Failure),
+            client_errors: count(Outcome::ClientError),
+            redirects: count(Outcome::Redirect),
+            cancelled: count(Outcome::Cancelled),
             ..Load::default()
         }
     }

@@ -31,9 +31,11 @@ impl Methods {
     pub fn count(&mut self, now: Duration, report: &Table) -> bool {
         if now >= self.halved_at + HALF_LIFE {
             self.halved_at = now;
-            let scores = self.chosen.values_mut().chain(self.candidates.values_mut());
-            scores.for_each(|score| *score /= 2);
+            for score in self.chosen.values_mut().chain(self.candidates.values_mut()) {
+                *score /= 2;
+            }
         }
+
         let mut has_replaced = false;
         for (method, rows) in report.methods().filter(|(method, _)| &***method != OTHER) {
             let served: Sums = rows
@@ -58,27 +60,39 @@ impl Methods {
         }
     }
 
+    /// Adds calls to a method that is not chosen yet. Returns whether it has replaced another one.
     fn propose(&mut self, method: &Method, calls: u64) -> bool {
         let score = self
             .candidates
             .remove(method)
             .unwrap_or(0)
             .saturating_add(calls);
-        let weakest = self.chosen.iter().min_by_key(|(_, score)| **score);
-        let weakest = weakest.filter(|_| self.chosen.len() >= METHODS_MAX);
-        if weakest.is_some_and(|(_, weakest)| score / 2 <= *weakest) {
-            if self.candidates.len() >= CANDIDATES_MAX {
-                let mut ranked = Vec::from_iter(std::mem::take(&mut self.candidates));
-                ranked.sort_by_key(|(_, score)| *score);
-                self.candidates.extend(ranked.drain(CANDIDATES_MAX / 2..));
-            }
-            self.candidates.insert(method.clone(), score);
+        if self.chosen.len() < METHODS_MAX {
+            self.chosen.insert(method.clone(), score);
             return false;
         }
-        let replaced = weakest.map(|(name, _)| name.clone());
-        self.chosen.insert(method.clone(), score);
-        replaced
-            .and_then(|name| self.chosen.remove(&name))
-            .is_some()
+
+        let weakest = self.chosen.iter().min_by_key(|(_, score)| **score);
+        match weakest {
+            Some((name, lowest)) if score / 2 > *lowest => {
+                let replaced = name.clone();
+                self.chosen.insert(method.clone(), score);
+                self.chosen.remove(&replaced);
+                true
+            }
+            _ => {
+                self.add_candidate(method, score);
+                false
+            }
+        }
+    }
+
+    fn add_candidate(&mut self, method: &Method, score: u64) {
+        if self.candidates.len() >= CANDIDATES_MAX {
+            let mut ranked: Vec<_> = std::mem::take(&mut self.candidates).into_iter().collect();
+            ranked.sort_by_key(|(_, score)| *score);
+            self.candidates.extend(ranked.drain(CANDIDATES_MAX / 2..));
+        }
+        self.candidates.insert(method.clone(), score);
     }
 }

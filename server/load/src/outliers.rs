@@ -26,7 +26,7 @@ pub struct Diagnosis<'a> {
     pub fault: Fault,
     /// The outliers of all groups.
     pub outliers: Vec<Outlier<'a>>,
-    /// For each group with an outlier: the faults that still count against the release.
+    /// The faults that still count against each group that has an outlier.
     not_of_outliers: BTreeMap<&'a GroupName, u64>,
 }
 
@@ -45,30 +45,30 @@ pub struct Outlier<'a> {
 
 impl<'a> Diagnosis<'a> {
     /// Finds the outliers.
-    pub fn of(view: &'a ServiceView, load: &'a ServiceLoad, fault: Fault) -> Diagnosis<'a> {
-        let (mut outliers, mut not_of_outliers) = (Vec::new(), BTreeMap::new());
+    pub fn new(view: &'a ServiceView, load: &'a ServiceLoad, fault: Fault) -> Diagnosis<'a> {
+        let mut outliers = Vec::new();
+        let mut not_of_outliers = BTreeMap::new();
         for (group, reported) in &load.instances {
-            let of_group = load.groups.get(&Some(group.clone()));
-            let of_group = of_group.map(|load| fault.rate(load)).unwrap_or_default();
-            if of_group.faults < FAILED_MIN {
+            let group_load = load.groups.get(&Some(group.clone()));
+            let group_rate = group_load.map(|load| fault.rate(load)).unwrap_or_default();
+            if group_rate.faults < FAILED_MIN {
                 continue;
             }
+
             let rates: BTreeMap<_, _> = reported
                 .iter()
                 .map(|(id, load)| (id.clone(), fault.rate(load)))
                 .collect();
-            let faults_of_group = rates
-                .values()
-                .copied()
-                .sum::<Rate>()
-                .faults
-                .max(of_group.faults);
-            let instances = view
+            let instance_rate: Rate = rates.values().copied().sum();
+            let faults_of_group = instance_rate.faults.max(group_rate.faults);
+            let instances: Vec<&Instance> = view
                 .instances
                 .iter()
-                .filter(|instance| instance.group() == group);
-            let instances: Vec<&Instance> = instances.map(|instance| &**instance).collect();
-            for (id, rate, next) in find(&rates, of_group.calls, &instances) {
+                .filter(|instance| instance.group() == group)
+                .map(|instance| &**instance)
+                .collect();
+
+            for (id, rate, next) in find(&rates, group_rate.calls, &instances) {
                 let expected = (next.part() * rate.calls as f64) as u64;
                 let left = not_of_outliers.entry(group).or_insert(faults_of_group);
                 *left = left.saturating_sub(rate.faults.saturating_sub(expected));
@@ -80,6 +80,7 @@ impl<'a> Diagnosis<'a> {
                 });
             }
         }
+
         Diagnosis {
             fault,
             outliers,
@@ -111,6 +112,20 @@ impl<'a> Diagnosis<'a> {
     }
 }
 
+/// The `calls` to a release whose instance is not named, if they are most of its successes. The
+/// reports of a group and of its instances can arrive at different times, so a few calls are often
+/// unnamed.
+fn unnamed_calls(reported: &BTreeMap<InstanceId, Rate>, calls: u64) -> f64 {
+    let named: Rate = reported.values().copied().sum();
+    let unnamed = calls.saturating_sub(named.calls) as f64;
+    let successes = calls.saturating_sub(named.faults) as f64;
+    if unnamed > successes / 2.0 {
+        unnamed
+    } else {
+        0.0
+    }
+}
+
 /// The outliers of one release, each with its rate and that of the next worst instance.
 ///
 /// `calls` are all calls to the release. Callers may not name the instance of a successful call.
@@ -131,18 +146,12 @@ fn find(
             capacities.insert(instance.id(), instance.capacity());
         }
     }
-    let unnamed = calls.saturating_sub(reported.values().copied().sum::<Rate>().calls) as f64;
-    // The reports of a group and of its instances can arrive at different times, so a few calls
-    // are often unnamed.
-    let successes = calls.saturating_sub(reported.values().copied().sum::<Rate>().faults) as f64;
-    let unnamed = if unnamed > successes / 2.0 {
-        unnamed
-    } else {
-        0.0
-    };
+
+    let unnamed = unnamed_calls(reported, calls);
     if unnamed > 0.0 && capacities.len() < UNNAMED_INSTANCES_MIN {
         return Vec::new();
     }
+
     let total: f64 = capacities.values().copied().map(f64::from).sum();
     let rates = capacities.into_iter().map(|(id, capacity)| {
         let calls = (unnamed * f64::from(capacity) / total).round() as u64;
@@ -151,6 +160,7 @@ fn find(
     });
     let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.calls > 0).collect();
     ranked.sort_by(|(_, a), (_, b)| b.part().total_cmp(&a.part()).then(b.calls.cmp(&a.calls)));
+
     let Some((worst, others @ &[(_, next), ..])) =
         ranked.split_at_checked((ranked.len() / 10).max(1))
     else {

@@ -21,25 +21,46 @@ pub struct Poll {
     replicas: BTreeMap<u64, Option<u64>>,
     /// The totals by service, each with its replica.
     services: HashMap<String, Vec<(u64, ServiceLoadTotals)>>,
-    /// By the service of their callers. Each page of a poll repeats the failing ones.
+    /// The dependencies, by the service of their callers. Each page of a poll repeats the failing
+    /// ones.
     dependencies: HashMap<String, HashMap<DependencyRow, DependencyTotals>>,
 }
 
-/// A replica, the group of the callers, the called service, and whether the callers are verified.
-type DependencyRow = (u64, String, String, bool);
+/// Identifies the totals of one dependency among those of the calling service.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+struct DependencyRow {
+    replica: u64,
+    caller_group: String,
+    /// The called service.
+    service: String,
+    is_verified: bool,
+}
 
 /// The totals at the last poll. With it, each reported call is in at most one period.
 #[derive(Debug, Default)]
 pub struct Cursor {
     replicas: BTreeMap<u64, Option<u64>>,
-    totals: HashMap<Row, (CallTotals, Table, Samples)>,
+    totals: HashMap<Row, RowTotals>,
     outgoing: HashMap<(String, DependencyRow), Calls>,
 }
 
-/// A replica, whether the calls named their group, and the names of a service, a group, the kind of
-/// the row, an instance and an identity. Spaces separate the names. Only the last name can have
-/// one.
-type Row = (u64, bool, String);
+/// Identifies one row of the totals of a replica.
+#[derive(Debug, Eq, Hash, PartialEq)]
+struct Row {
+    replica: u64,
+    /// Whether the calls named their group.
+    is_by_name: bool,
+    /// The names of a service, a group, the kind of the row, an instance and an identity. Spaces
+    /// separate them. Only the last name can have one.
+    names: String,
+}
+
+#[derive(Debug)]
+struct RowTotals {
+    calls: CallTotals,
+    table: Table,
+    samples: Samples,
+}
 
 /// The calls between two polls.
 #[derive(Debug, Default)]
@@ -60,22 +81,26 @@ impl Poll {
         if *known != process {
             *known = None;
         }
+
         let answer = answer.unwrap_or_default();
         for row in answer.dependencies {
-            let key = (
+            let key = DependencyRow {
                 replica,
-                row.caller_group.clone(),
-                row.service.clone(),
-                row.is_verified,
-            );
+                caller_group: row.caller_group.clone(),
+                service: row.service.clone(),
+                is_verified: row.is_verified,
+            };
             self.dependencies
                 .entry(row.caller_service.clone())
                 .or_default()
                 .insert(key, row);
         }
+
         for totals in answer.services {
-            let of_service = self.services.entry(totals.service.clone());
-            of_service.or_default().push((replica, totals));
+            self.services
+                .entry(totals.service.clone())
+                .or_default()
+                .push((replica, totals));
         }
     }
 
@@ -114,18 +139,17 @@ impl Poll {
 
     /// The replicas that did not answer.
     pub fn unreachable(&self) -> impl Iterator<Item = u64> {
-        let silent = self
-            .replicas
+        self.replicas
             .iter()
-            .filter(|(_, process)| process.is_none());
-        silent.map(|(replica, _)| *replica)
+            .filter(|(_, process)| process.is_none())
+            .map(|(replica, _)| *replica)
     }
 
     /// The failed calls to a service within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
     pub fn recent_errors(&self, service: &str) -> u64 {
-        let rows = self.rows(service).map(|(.., row)| row);
-        let of_groups = rows.filter(|row| row.instance_id.is_empty() && row.identity.is_empty());
-        of_groups
+        self.rows(service)
+            .map(|(.., row)| row)
+            .filter(|row| row.instance_id.is_empty() && row.identity.is_empty())
             .map(|row| totals::since(row, None).errors)
             .fold(0, u64::saturating_add)
     }
@@ -146,6 +170,7 @@ impl Poll {
         let mut cluster = ClusterLoad::default();
         cluster.unreachable.extend(self.unreachable());
         cluster.failed_calls = self.failed_calls();
+
         for name in self.services() {
             let service = cluster.services.entry(name.to_owned()).or_default();
             for (_, is_by_name, row) in self.rows(name) {
@@ -167,63 +192,116 @@ impl Cursor {
         let before = std::mem::take(self);
         self.replicas.clone_from(&poll.replicas);
         self.totals.reserve(before.totals.len());
+
         let mut period = Period {
             services: Vec::new(),
             is_partial: poll.replicas.values().any(Option::is_none),
         };
         for service in services {
-            let (mut by_weight, mut by_name) = <(ServiceLoad, ServiceLoad)>::default();
-            for (replica, is_by_name, row) in poll.rows(service) {
-                let kind = if row.is_scraped { "scraped" } else { "" };
-                let names = [service, &row.group, kind, &row.instance_id, &row.identity];
-                let key = (replica, is_by_name, names.join(" "));
-                let table = Table::from_messages(&row.methods);
-                let samples = Samples::from_messages(&row.samples);
-                let process = poll.replicas.get(&replica).copied().flatten();
-                if process.is_some() && before.replicas.get(&replica) == Some(&process) {
-                    let (earlier, mut growth) = (before.totals.get(&key), table.clone());
-                    let mut new_samples = samples.clone();
-                    if let Some((_, table, samples)) = earlier {
-                        growth.subtract(table);
-                        new_samples.subtract(samples);
-                    }
-                    let load = totals::since(row, earlier.map(|(totals, ..)| totals));
-                    let sum = if is_by_name {
-                        &mut by_name
-                    } else {
-                        &mut by_weight
-                    };
-                    sum.add(row, load, &growth, false);
-                    if let (1.., Ok(called)) = (new_samples.rows().len(), called(&row.group)) {
-                        sum.samples.entry(called).or_default().merge(&new_samples);
-                    }
-                } else {
-                    period.is_partial = true;
-                }
-                self.totals.insert(
-                    key,
-                    (row.totals.clone().unwrap_or_default(), table, samples),
-                );
-            }
-            let outgoing = poll.dependencies.get(service).into_iter().flatten();
-            for (key, row) in outgoing.filter(|(_, row)| row.is_verified) {
-                let (process, total) = (poll.replicas.get(&key.0), Calls::from_message(row.total));
-                let is_same_run =
-                    process.is_some_and(Option::is_some) && before.replicas.get(&key.0) == process;
-                let key = (service.to_owned(), key.clone());
-                let earlier = before.outgoing.get(&key).copied().unwrap_or_default();
-                if let (Ok(group), Ok(called)) = (row.caller_group.parse(), row.service.parse()) {
-                    let growth = total.since(earlier).filter(|_| is_same_run);
-                    let sum = by_weight.outgoing.entry((group, called)).or_default();
-                    *sum = sum.merge(growth.unwrap_or_default());
-                }
-                self.outgoing.insert(key, total);
-            }
-            period.services.push(ServiceLoad {
-                by_name: by_name.groups,
-                ..by_weight
-            });
+            let mut load = self.advance_calls(&before, poll, service, &mut period.is_partial);
+            self.advance_outgoing(&before, poll, service, &mut load);
+            period.services.push(load);
         }
+
         (!before.replicas.is_empty()).then_some(period)
+    }
+
+    /// Stores the totals of the calls to a service, and returns their growth since `before`. Sets
+    /// `is_partial` if the growth of a row is not known.
+    fn advance_calls(
+        &mut self,
+        before: &Cursor,
+        poll: &Poll,
+        service: &str,
+        is_partial: &mut bool,
+    ) -> ServiceLoad {
+        let mut by_weight = ServiceLoad::default();
+        let mut by_name = ServiceLoad::default();
+        for (replica, is_by_name, row) in poll.rows(service) {
+            let kind = if row.is_scraped { "scraped" } else { "" };
+            let names = [service, &row.group, kind, &row.instance_id, &row.identity];
+            let key = Row {
+                replica,
+                is_by_name,
+                names: names.join(" "),
+            };
+            let current = RowTotals {
+                calls: row.totals.clone().unwrap_or_default(),
+                table: Table::from_messages(&row.methods),
+                samples: Samples::from_messages(&row.samples),
+            };
+
+            if before.has_same_process(poll, replica) {
+                let sum = if is_by_name {
+                    &mut by_name
+                } else {
+                    &mut by_weight
+                };
+                add_growth(sum, row, &current, before.totals.get(&key));
+            } else {
+                *is_partial = true;
+            }
+            self.totals.insert(key, current);
+        }
+
+        ServiceLoad {
+            by_name: by_name.groups,
+            ..by_weight
+        }
+    }
+
+    /// Stores the totals of the verified calls from a service, and adds their growth since `before`
+    /// to its `load`.
+    fn advance_outgoing(
+        &mut self,
+        before: &Cursor,
+        poll: &Poll,
+        service: &str,
+        load: &mut ServiceLoad,
+    ) {
+        let outgoing = poll.dependencies.get(service).into_iter().flatten();
+        for (dependency, row) in outgoing.filter(|(_, row)| row.is_verified) {
+            let key = (service.to_owned(), dependency.clone());
+            let total = Calls::from_message(row.total);
+
+            if let (Ok(group), Ok(called)) = (row.caller_group.parse(), row.service.parse()) {
+                let sum = load.outgoing.entry((group, called)).or_default();
+                if before.has_same_process(poll, dependency.replica) {
+                    let earlier = before.outgoing.get(&key).copied().unwrap_or_default();
+                    *sum = sum.merge(total.since(earlier).unwrap_or_default());
+                }
+            }
+            self.outgoing.insert(key, total);
+        }
+    }
+
+    /// Whether the same process of a replica has answered the last poll and this one. Only then can
+    /// its totals be subtracted.
+    fn has_same_process(&self, poll: &Poll, replica: u64) -> bool {
+        let process = poll.replicas.get(&replica).copied().flatten();
+        process.is_some() && self.replicas.get(&replica) == Some(&process)
+    }
+}
+
+/// Adds to `sum` the calls by which a row has grown since its `earlier` totals.
+fn add_growth(
+    sum: &mut ServiceLoad,
+    row: &LoadTotals,
+    current: &RowTotals,
+    earlier: Option<&RowTotals>,
+) {
+    let mut table = current.table.clone();
+    let mut samples = current.samples.clone();
+    if let Some(earlier) = earlier {
+        table.subtract(&earlier.table);
+        samples.subtract(&earlier.samples);
+    }
+
+    let load = totals::since(row, earlier.map(|earlier| &earlier.calls));
+    sum.add(row, load, &table, false);
+    if samples.rows().len() > 0
+        && let Ok(called) = called(&row.group)
+    {
+        sum.samples.entry(called).or_default().merge(&samples);
     }
 }

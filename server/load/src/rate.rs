@@ -118,7 +118,7 @@ impl Rate {
     }
 
     /// The requests that ended in a group, and the failed ones. A retried request counts once.
-    pub fn of_requests(load: &Load) -> Rate {
+    pub fn from_requests(load: &Load) -> Rate {
         let failed = load.errors.saturating_add(load.fallback_errors);
         let retried = load.retried.min(failed);
         Rate {
@@ -215,7 +215,11 @@ pub fn much_faster(load: &Load, other: &Load) -> Option<Duration> {
         .latencies
         .quantile(if calls >= TIMED_MIN { 0.5 } else { 0.99 })?;
     let is_faster = 1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * usual.as_secs_f64());
-    other.latencies.quantile(0.5).filter(|_| is_faster)
+    if is_faster {
+        other.latencies.quantile(0.5)
+    } else {
+        None
+    }
 }
 
 /// The estimated latency of a release without reported latencies, if it is far above another's.

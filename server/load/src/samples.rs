@@ -117,11 +117,13 @@ impl SampleTotals {
         for (sampled, responses) in report.rows() {
             let mut sampled = sampled.clone();
             if self.0.len() >= EXACT_ROWS_MAX && !self.0.contains_key(&sampled) {
-                (sampled.instance, sampled.set) = (None, None);
+                sampled.instance = None;
+                sampled.set = None;
             }
             if self.0.len() < 2 * EXACT_ROWS_MAX || self.0.contains_key(&sampled) {
                 let (total, at) = self.0.entry(sampled).or_default();
-                (*total, *at) = (total.saturating_add(responses), now);
+                *total = total.saturating_add(responses);
+                *at = now;
             }
         }
     }
@@ -137,7 +139,9 @@ impl SampleTotals {
             method: sampled.method.clone(),
             status: sampled.status.number(),
             bucket_set: sampled.set.map(u32::from),
-            instance_id: (sampled.instance.as_ref())
+            instance_id: sampled
+                .instance
+                .as_ref()
                 .map_or_else(String::new, InstanceId::to_string),
             has_fields: sampled.has_fields,
             is_compressed: sampled.is_compressed,

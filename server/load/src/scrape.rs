@@ -56,11 +56,32 @@ impl Scrape {
 
     /// The growth of the counters. An absent series is 0. `None` if a counter has fallen.
     pub fn since(&self, earlier: &Scrape) -> Option<Scrape> {
-        // A sum seems to fall when a value becomes bad, and to jump when that is valid again.
-        let is_comparable = |part| self.bad_values.get(&part) == earlier.bad_values.get(&part);
-        let counts = |metric: Metric| metric.is_counter() && is_comparable(Part::Metric(metric));
+        if self.has_restarted(earlier) {
+            return None;
+        }
+
+        Some(Scrape {
+            metrics: self.metrics_since(earlier)?,
+            calls: self.calls_since(earlier)?,
+            bad_values: BTreeMap::new(),
+            ..*self
+        })
+    }
+
+    /// Whether a sum has as many bad values as in the earlier scrape. A sum seems to fall when a
+    /// value becomes bad, and to jump when that is valid again.
+    fn is_comparable(&self, earlier: &Scrape, part: &Part) -> bool {
+        self.bad_values.get(part) == earlier.bad_values.get(part)
+    }
+
+    /// The growth of the counters other than the served calls. `None` if one has fallen.
+    fn metrics_since(&self, earlier: &Scrape) -> Option<BTreeMap<Metric, f64>> {
+        let counts = |metric: Metric| {
+            metric.is_counter() && self.is_comparable(earlier, &Part::Metric(metric))
+        };
         let mut metrics = self.metrics.clone();
         metrics.retain(|metric, _| counts(*metric));
+
         for (metric, then) in earlier
             .metrics
             .iter()
@@ -76,35 +97,37 @@ impl Scrape {
                 None => return None,
             }
         }
-        let (mut calls, mut old) = (self.calls_known_to(earlier), earlier.calls_known_to(self));
+        Some(metrics)
+    }
+
+    /// The growth of the served calls. `None` if a row has fallen.
+    fn calls_since(&self, earlier: &Scrape) -> Option<Table> {
+        let mut calls = self.calls_known_to(earlier);
+        let mut old = earlier.calls_known_to(self);
         for table in [&mut calls, &mut old] {
-            table.retain(|route, _| is_comparable(Part::Route(route.to_owned())));
+            table.retain(|route, _| self.is_comparable(earlier, &Part::Route(route.to_owned())));
         }
+
         let has_grown = |route, old: &Row| {
             calls
                 .of(route)
                 .iter()
                 .any(|new| new.is_like(old) && new.sums.combine(old.sums, u64::max) == new.sums)
         };
-        if self.has_restarted(earlier)
-            || !old
-                .methods()
-                .all(|(route, rows)| rows.iter().all(|old| has_grown(route, old)))
+        if !old
+            .methods()
+            .all(|(route, rows)| rows.iter().all(|old| has_grown(route, old)))
         {
             return None;
         }
+
         calls.subtract(&old);
         if self.has_mixed_latency {
             calls = with_mean_of_all(&calls);
         }
         // A latency means nothing without its count.
         calls.retain(|_, row| row.sums.calls > 0);
-        Some(Scrape {
-            calls,
-            metrics,
-            bad_values: BTreeMap::new(),
-            ..*self
-        })
+        Some(calls)
     }
 
     /// Joins the calls of two protocols.

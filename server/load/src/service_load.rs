@@ -18,7 +18,7 @@ pub struct ClusterLoad {
     pub(crate) services: BTreeMap<String, ServiceLoad>,
     /// Replicas that did not answer. The reports of their callers are missing.
     pub unreachable: Vec<u64>,
-    /// Those of all services, also of the ones that were not asked for.
+    /// The failed calls of all services, also of the ones that were not asked for.
     pub failed_calls: FailedCalls,
 }
 
@@ -74,7 +74,7 @@ impl ClusterLoad {
 }
 
 impl ServiceLoad {
-    /// Ignores an invalid name.
+    /// Adds the calls of one row of a replica's totals. A row with an invalid name is ignored.
     pub(crate) fn add(
         &mut self,
         message: &LoadTotals,
@@ -85,6 +85,7 @@ impl ServiceLoad {
         let Ok(called) = called(&message.group) else {
             return;
         };
+
         if !message.instance_id.is_empty() {
             if let (Some(group), Ok(id)) = (called, InstanceId::parse(&message.instance_id))
                 && load.calls > 0
@@ -99,6 +100,7 @@ impl ServiceLoad {
             }
             return;
         }
+
         let groups = if message.is_scraped {
             &mut self.scraped
         } else if message.identity.is_empty() {
@@ -161,9 +163,15 @@ impl ServiceLoad {
             let faults = loads.values().map(|load| fault.rate(load).faults);
             faults.fold(0, u64::saturating_add)
         };
-        let all = self.identities.values().map(faults);
-        let all = all.fold(0, u64::saturating_add);
-        let reporter = (self.identities.iter())
+        let all = self
+            .identities
+            .values()
+            .map(faults)
+            .fold(0, u64::saturating_add);
+
+        let reporter = self
+            .identities
+            .iter()
             .map(|(identity, loads)| (identity, faults(loads), check(loads)))
             .filter(|(_, _, findings)| !findings.is_empty())
             .max_by_key(|(_, faults, _)| *faults);
@@ -179,6 +187,7 @@ impl ServiceLoad {
                 "Only the reports of several identities together show this".to_owned(),
             ),
         };
+
         for finding in &mut findings {
             details(finding).push(source.clone());
         }

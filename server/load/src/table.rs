@@ -93,8 +93,10 @@ impl Table {
     /// Adds all calls of another table.
     pub fn merge(&mut self, other: &Table) {
         for (method, rows) in other.methods() {
-            let own = self.0.entry(Arc::clone(method)).or_default();
-            rows.iter().for_each(|row| add_row(own, *row));
+            let known = self.0.entry(Arc::clone(method)).or_default();
+            for row in rows {
+                add_row(known, *row);
+            }
         }
     }
 
@@ -121,7 +123,9 @@ impl Table {
     pub fn renamed<'a>(&'a self, name: impl Fn(&'a str) -> &'a str) -> Table {
         let mut renamed = Table::default();
         for (method, rows) in self.methods() {
-            rows.iter().for_each(|row| renamed.add(name(method), *row));
+            for row in rows {
+                renamed.add(name(method), *row);
+            }
         }
         renamed
     }
@@ -176,6 +180,7 @@ impl Table {
                 let sums = by_status.entry(row.status).or_default();
                 *sums = sums.merge(row.sums);
             }
+
             all.extend(by_status.into_iter().map(|(status, sums)| MethodStatus {
                 method: method.to_string(),
                 status: status.to_string(),
@@ -184,6 +189,7 @@ impl Table {
                 method_calls: rows.iter().sum::<Sums>().calls,
             }));
         }
+
         all.sort_by_key(|entry| Reverse((entry.is_failure, entry.calls)));
         all
     }
@@ -217,12 +223,12 @@ impl Sums {
         self.combine(other, u64::wrapping_add)
     }
 
-    pub(crate) fn combine(self, other: Sums, with: impl Fn(u64, u64) -> u64) -> Sums {
+    pub(crate) fn combine(self, other: Sums, operation: impl Fn(u64, u64) -> u64) -> Sums {
         Sums {
-            calls: with(self.calls, other.calls),
-            micros: with(self.micros, other.micros),
-            body_micros: with(self.body_micros, other.body_micros),
-            bytes: with(self.bytes, other.bytes),
+            calls: operation(self.calls, other.calls),
+            micros: operation(self.micros, other.micros),
+            body_micros: operation(self.body_micros, other.body_micros),
+            bytes: operation(self.bytes, other.bytes),
         }
     }
 }

@@ -42,16 +42,27 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub struct Series {
     totals: CallTotals,
-    /// Only of a group.
+    /// The calls by method. Only the series of a group has them.
     table: Table,
-    /// Only of a group, during a rollout.
+    /// The samples of responses. Only the series of a group has them, during a rollout.
     pub samples: SampleTotals,
-    /// The times of recent reports, the totals before them, and their calls. The oldest is first.
-    checkpoints: VecDeque<(Duration, CallTotals, Table)>,
+    /// The recent reports, the oldest first.
+    checkpoints: VecDeque<Checkpoint>,
     /// The totals at two earlier times, the older first.
     marks: [Mark; 2],
     last_call: Option<Duration>,
     last_fault: Option<Duration>,
+}
+
+/// The reports of one [`CHECKPOINT_INTERVAL`].
+#[derive(Debug)]
+struct Checkpoint {
+    /// The time of the first of them.
+    at: Duration,
+    /// The totals before them.
+    before: CallTotals,
+    /// Their calls by method.
+    table: Table,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -69,6 +80,7 @@ impl Series {
         if load.faults() > 0 {
             self.last_fault = Some(now);
         }
+
         if now >= self.marks[1].at + MARK_INTERVAL {
             let before = self.before_window(now);
             let mark = Mark {
@@ -78,16 +90,19 @@ impl Series {
             };
             self.marks = [self.marks[1], mark];
         }
-        if self
-            .checkpoints
-            .back()
-            .is_none_or(|(last, ..)| *last + CHECKPOINT_INTERVAL <= now)
-        {
-            self.checkpoints.retain(|(at, ..)| is_in_window(*at, now));
-            self.samples.expire(now);
+
+        let last = self.checkpoints.back();
+        if last.is_none_or(|last| last.at + CHECKPOINT_INTERVAL <= now) {
             self.checkpoints
-                .push_back((now, self.totals.clone(), Table::default()));
+                .retain(|checkpoint| is_in_window(checkpoint.at, now));
+            self.samples.expire(now);
+            self.checkpoints.push_back(Checkpoint {
+                at: now,
+                before: self.totals.clone(),
+                table: Table::default(),
+            });
         }
+
         add(&mut self.totals, load);
     }
 
@@ -98,20 +113,21 @@ impl Series {
             let method = methods.name(method);
             for mut row in rows.iter().copied() {
                 row.sums = row.sums.combine(SUMS_PER_REPORT_MAX, u64::min);
-                if !self
+                let is_known = self
                     .table
                     .of(method)
                     .iter()
-                    .any(|known| known.is_like(&row))
-                {
+                    .any(|known| known.is_like(&row));
+                if !is_known {
                     size += 1;
                     if size > EXACT_ROWS_MAX {
                         row.status = row.status.general();
                     }
                 }
+
                 self.table.add(method, row);
-                if let Some((.., recent)) = self.checkpoints.back_mut() {
-                    recent.add(method, row);
+                if let Some(checkpoint) = self.checkpoints.back_mut() {
+                    checkpoint.table.add(method, row);
                 }
             }
         }
@@ -119,7 +135,10 @@ impl Series {
 
     /// Forgets the methods that were replaced.
     pub fn retain_methods(&mut self, methods: &Methods) {
-        let recent = self.checkpoints.iter_mut().map(|(.., table)| table);
+        let recent = self
+            .checkpoints
+            .iter_mut()
+            .map(|checkpoint| &mut checkpoint.table);
         for table in recent.chain([&mut self.table]) {
             table.retain(|method, _| methods.name(method) == method);
         }
@@ -132,11 +151,11 @@ impl Series {
             TablePeriod::Total => self.table.to_messages(),
             TablePeriod::Recent => {
                 let mut sum = Table::default();
-                let recent = self
-                    .checkpoints
-                    .iter()
-                    .filter(|(at, ..)| is_in_window(*at, now));
-                recent.for_each(|(.., table)| sum.merge(table));
+                for checkpoint in &self.checkpoints {
+                    if is_in_window(checkpoint.at, now) {
+                        sum.merge(&checkpoint.table);
+                    }
+                }
                 sum.to_messages()
             }
         }
@@ -147,15 +166,15 @@ impl Series {
         let first = self
             .checkpoints
             .iter()
-            .find(|(at, ..)| is_in_window(*at, now));
-        first.map_or(&self.totals, |(_, totals, _)| totals)
+            .find(|checkpoint| is_in_window(checkpoint.at, now));
+        first.map_or(&self.totals, |checkpoint| &checkpoint.before)
     }
 
     /// Whether it had a report in the last five minutes.
     pub fn is_active(&self, now: Duration) -> bool {
         self.checkpoints
             .back()
-            .is_some_and(|(at, ..)| now.saturating_sub(*at) < MARK_INTERVAL)
+            .is_some_and(|last| now.saturating_sub(last.at) < MARK_INTERVAL)
     }
 
     /// Whether a call had no success in the last five minutes.
@@ -179,7 +198,8 @@ impl Series {
 
     /// The message, without the names of what was called.
     pub fn message(&self, now: Duration) -> LoadTotals {
-        let (before, [mark, _]) = (self.before_window(now), self.marks);
+        let before = self.before_window(now);
+        let [mark, _] = self.marks;
         LoadTotals {
             earlier_calls: before.calls.wrapping_sub(mark.calls),
             earlier_errors: before.errors.wrapping_sub(mark.errors),
@@ -201,6 +221,7 @@ fn add(totals: &mut CallTotals, load: &Load) {
     let calls = load.calls.min(CALLS_PER_REPORT_MAX);
     totals.calls = totals.calls.wrapping_add(calls);
     totals.errors = totals.errors.wrapping_add(load.errors.min(calls));
+
     let count = |total: &mut u64, count: u64| {
         *total = total.wrapping_add(count.min(CALLS_PER_REPORT_MAX));
     };
@@ -213,10 +234,12 @@ fn add(totals: &mut CallTotals, load: &Load) {
     count(&mut totals.fallback_errors, load.fallback_errors);
     count(&mut totals.retried, load.retried);
     count(&mut totals.unreachable, load.unreachable);
+
     let millis = u64::try_from(load.time_in_flight.as_millis());
     count(&mut totals.in_flight_millis, millis.unwrap_or(u64::MAX));
     let micros = load.latency_total.as_micros() as u64;
     totals.latency_micros = totals.latency_micros.wrapping_add(micros);
+
     let counts = load.latencies.to_counts();
     let buckets = &mut totals.latency_buckets;
     buckets.resize(buckets.len().max(counts.len()), 0);
@@ -232,21 +255,28 @@ fn add(totals: &mut CallTotals, load: &Load) {
 pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
     let zero = CallTotals::default();
     let later = row.totals.as_ref().unwrap_or(&zero);
+
     let counters = |of: &CallTotals| [of.calls, of.errors, of.client_errors, of.unreachable];
     let has_grown = |earlier: &&CallTotals| {
         let mut both = counters(later).into_iter().zip(counters(earlier));
         both.all(|(later, earlier)| later.wrapping_sub(earlier) < u64::MAX / 2)
     };
-    let earlier = earlier.filter(has_grown).or(row.before_window.as_ref());
-    let earlier = earlier.unwrap_or(&zero);
+    let earlier = earlier
+        .filter(has_grown)
+        .or(row.before_window.as_ref())
+        .unwrap_or(&zero);
+
     let growth = |of: fn(&CallTotals) -> u64| of(later).wrapping_sub(of(earlier));
     let count = |of| growth(of).min(CALLS_PER_PERIOD_MAX);
-    let buckets = later
+    let earlier_buckets = earlier.latency_buckets.iter().chain(iter::repeat(&0));
+    let buckets: Vec<u32> = later
         .latency_buckets
         .iter()
-        .zip(earlier.latency_buckets.iter().chain(iter::repeat(&0)));
-    let buckets = buckets.map(|(later, earlier)| later.wrapping_sub(*earlier));
-    let buckets: Vec<u32> = buckets.map(|count| count.try_into().unwrap_or(0)).collect();
+        .zip(earlier_buckets)
+        .map(|(later, earlier)| later.wrapping_sub(*earlier))
+        .map(|count| count.try_into().unwrap_or(0))
+        .collect();
+
     Load {
         calls: count(|totals| totals.calls),
         errors: count(|totals| totals.errors),

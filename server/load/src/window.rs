@@ -21,7 +21,11 @@ impl<T> Window<T> {
     /// Adds an interval. Returns the one that leaves the window.
     pub fn push(&mut self, value: T) -> Option<T> {
         self.values.push_back(value);
-        (self.values.len() > self.length).then(|| self.values.pop_front())?
+        if self.values.len() > self.length {
+            self.values.pop_front()
+        } else {
+            None
+        }
     }
 
     /// The values, oldest first.

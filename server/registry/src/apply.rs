@@ -40,15 +40,12 @@ impl Registry {
     /// requests.
     pub fn apply(&mut self, at: Position, command: &Command) -> Applied {
         self.skip(at);
-        let checked = command
-            .identity()
-            .map_or(Ok(()), |identity| self.check_identity(identity));
-        let done = checked.and_then(|()| self.execute(at, command));
-        let done = done.map(
-            |Done {
-                 outcome,
-                 mut events,
-             }| {
+
+        let applied = match self.check_and_execute(at, command) {
+            Ok(Done {
+                outcome,
+                mut events,
+            }) => {
                 events.extend(self.route_changes(&events));
                 self.follow_route_changes(at, &events);
                 self.update_canaries(at, command, &outcome, &mut events);
@@ -56,29 +53,37 @@ impl Registry {
                     outcome: Ok(outcome),
                     events,
                 }
-            },
-        );
-        self.limit_history(command);
-        match done {
-            Ok(applied) => applied,
+            }
             Err(rejection) => Applied {
                 outcome: Err(rejection),
                 events: Vec::new(),
             },
-        }
+        };
+
+        self.limit_history(command);
+        applied
     }
 
-    /// The changes of the last command in the histories of the services that changed.
+    fn check_and_execute(&mut self, at: Position, command: &Command) -> Result<Done, Rejection> {
+        if let Some(identity) = command.identity() {
+            self.check_identity(identity)?;
+        }
+        self.execute(at, command)
+    }
+
+    /// Returns an event for each history entry that the last command added to a changed service.
     fn route_changes(&self, events: &[Event]) -> Vec<Event> {
         let changed = events.iter().filter_map(|event| match event {
             Event::ServiceChanged(name) | Event::ServiceEnded(name, _) => self.service(name),
             _ => None,
         });
-        let new = |change: &&Arc<RouteChange>| change.revision == self.applied.revision();
+
+        let is_new = |change: &&Arc<RouteChange>| change.revision == self.applied.revision();
         let changes = changed.flat_map(|service| {
-            let routes = service.history().take_while(new);
-            // The command has an event of its own for these: they can come without a new view.
-            let others = service.other_changes().take_while(new);
+            let routes = service.history().take_while(is_new);
+            // A command adds the events of rollout entries itself, because they can come without
+            // a new view.
+            let others = service.other_changes().take_while(is_new);
             routes.chain(others.filter(|change| change.kind != ChangeKind::Rollout))
         });
         changes.cloned().map(Event::RouteChanged).collect()
@@ -114,6 +119,7 @@ impl Registry {
         if keep >= HISTORY_MAX {
             return;
         }
+
         let services: Vec<&ServiceName> = match command {
             Command::Shift(asked) => asked.shifts.iter().map(|shift| &shift.service).collect(),
             Command::Rollback(asked) => {
@@ -129,6 +135,7 @@ impl Registry {
             Command::SteerRollout(asked) => vec![&asked.service],
             _ => return,
         };
+
         for name in services {
             if let Some(service) = self.service_mut(name) {
                 service.limit_history(keep);

@@ -88,6 +88,7 @@ impl Snapshot {
             cluster: self.cluster.to_wire(),
             rollouts: self.rollouts.to_wire(),
         };
+
         // Each service is a separate message. A decoder merges the messages.
         let services = self.services.into_iter().map(|service| Wire::<Self> {
             services: vec![service.to_wire()],
@@ -322,8 +323,7 @@ impl<W, K: Field<String> + Ord, T: Field<W>> Field<BTreeMap<String, W>> for BTre
     }
 
     fn from_wire(wire: BTreeMap<String, W>) -> Result<Self, DecodeError> {
-        let pairs = wire.into_iter();
-        pairs
+        wire.into_iter()
             .map(|(key, value)| Ok((K::from_wire(key)?, T::from_wire(value)?)))
             .collect()
     }

@@ -54,9 +54,9 @@ pub(crate) struct Analysis {
     pub(crate) scraped: Vec<(ServiceName, GroupName, Load)>,
     /// The group that gets calls around the weights, and its numbers.
     bypass: Option<(String, String)>,
-    /// The latest intervals in which the canary could take no calls, and the wall clock at the last
-    /// one in which it had no ready instance.
+    /// The latest intervals in which the canary could take no calls.
     gone_intervals: u32,
+    /// The wall clock at the last interval in which the canary had no ready instance.
     unready_at_ms: Option<u64>,
     /// `None` before this leader has judged an interval of the step.
     pub(crate) findings: Option<Findings>,
@@ -91,9 +91,18 @@ struct Shared {
     /// The calls to the canary in all steps.
     #[prost(uint64, tag = "5")]
     canary_calls: u64,
-    /// As in [`Context`]. `None` until the first calls at a lower share are known.
+    /// The calls that the canary had open at the first step, or after the last step back. `None`
+    /// until the first calls at a lower share are known.
     #[prost(double, optional, tag = "6")]
     old_streams: Option<f64>,
+}
+
+/// What a new leader must not lose, besides the evidence.
+#[derive(PartialEq)]
+struct NotableState {
+    is_bypassed: bool,
+    is_control_worse: bool,
+    cold_failures: u64,
 }
 
 /// The state of a rollout at the end of an interval.
@@ -111,19 +120,22 @@ impl Analysis {
     /// empty. `before` has the minutes before the rollout, the newest first.
     pub(crate) fn new(plan: &Plan, checkpoint: ServiceCheckpoint, before: &[Summary]) -> Self {
         let signals = signals_of(plan).map(|signal| {
-            let (settings, state) = (signal.settings(plan), checkpoint.signals.get(signal.name));
+            let settings = signal.settings(plan);
+            let state = checkpoint.signals.get(signal.name);
             Judged {
                 signal,
                 is_ignored: settings.is_ignored,
                 comparison: signal.start(settings, state.map_or(&[], |state| state)),
             }
         });
+
         let mut shared = Shared::decode(&checkpoint.shared[..]).unwrap_or_default();
         let health = shared.health.take();
         if health.is_none() {
             shared.clock = Clock::new(before, interval_seconds(plan));
         }
         shared.clock.seen = 0;
+
         let settings = HealthSettings {
             failures: settings_of(plan, FAILURES),
             successes: settings_of(plan, SUCCESSES),
@@ -154,6 +166,7 @@ impl Analysis {
             let state = judged.comparison.as_ref()?.state();
             (!state.is_empty()).then(|| (judged.signal.name.to_owned(), state.into()))
         });
+
         let shared = Shared {
             health: Some(self.health.state.clone()),
             ..self.shared.clone()
@@ -170,11 +183,11 @@ impl Analysis {
     }
 
     pub(crate) fn begin_step(&mut self, step: &Step) {
-        let comparisons = self
-            .signals
-            .iter_mut()
-            .flat_map(|judged| &mut judged.comparison);
-        comparisons.for_each(|comparison| comparison.begin_step());
+        for judged in &mut self.signals {
+            if let Some(comparison) = &mut judged.comparison {
+                comparison.begin_step();
+            }
+        }
 
         let is_step_back = step.share < self.verdict.basis_points;
         self.health.begin_step(is_step_back);
@@ -183,8 +196,11 @@ impl Analysis {
             // Earlier steps can be shorter than a window, and only look for a query that fails.
             self.windows = Windows::default();
         }
-        (self.shared.clock.counted, self.shared.clock.seen) = (0, 0);
+
+        self.shared.clock.counted = 0;
+        self.shared.clock.seen = 0;
         self.findings = None;
+
         // Streams stay open after a step back. Calls that hang must not count as such streams.
         if is_step_back && !has_answer(&self.verdict, OPEN_CALLS, SignalAnswer::Worse) {
             self.shared.old_streams = None;
@@ -193,11 +209,14 @@ impl Analysis {
             // The control is idle from now on, so a step back is a new start for it.
             self.shared.control_starts = ColdStarts::default();
         }
+
         self.verdict = CanaryAnalysis {
             basis_points: step.share,
             ..CanaryAnalysis::default()
         };
-        self.bake.take_if(|_| step.phase == Phase::Bake);
+        if step.phase == Phase::Bake {
+            self.bake = None;
+        }
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -207,29 +226,45 @@ impl Analysis {
     /// Adds an interval, and compares all signals.
     pub(crate) fn add(&mut self, moment: &Moment<'_>, canary: &Canary, load: &ServiceLoad) {
         let service = moment.registry.service(&canary.service);
-        let instances = groups(canary).map(|groups| {
-            let all = service.into_iter().flat_map(|service| service.instances());
-            let own = all.filter(|instance| groups.contains(instance.group()));
-            Vec::from_iter(own.map(|instance| &**instance))
+        let instances: Sides<Vec<&Instance>> = groups(canary).map(|groups| {
+            service
+                .into_iter()
+                .flat_map(|service| service.instances())
+                .filter(|instance| groups.contains(instance.group()))
+                .map(|instance| &**instance)
+                .collect()
         });
-        let ready = instances.as_ref().map(|instances| {
-            let instances = instances.iter().copied();
-            Vec::from_iter(instances.filter(|instance| instance.status() == Status::Ready))
+        let ready: Sides<Vec<&Instance>> = instances.as_ref().map(|instances| {
+            instances
+                .iter()
+                .copied()
+                .filter(|instance| instance.status() == Status::Ready)
+                .collect()
         });
+
         let mut findings = Findings::default();
         if let Some(gone) = self.find_gone(moment, canary, &instances.canary, &ready) {
             findings.signals.push((Classification::WorseCount, gone));
         }
+
         if let Some(step) = moment.step {
-            let (plan, before) = (&moment.rollout.plan, self.notable_state());
-            let mut interval = Interval::of(load, canary);
+            let plan = &moment.rollout.plan;
+            let before = self.notable_state();
+
+            let mut interval = Interval::new(load, canary);
             interval.newly_compressed = self.compression.add(&interval.sides);
             interval.answers = std::mem::take(&mut self.windows.answers);
             let time = (moment.elapsed > 0, step::interval(plan).as_secs_f64());
             self.metrics.fill(&mut interval, load, canary, &step, time);
             self.count_opened(&mut interval, plan);
+
             self.scraped = interval.scraped(canary);
-            self.bypass = self.metrics.bypass(canary).filter(|_| !plan.allow_bypass);
+            self.bypass = if plan.allow_bypass {
+                None
+            } else {
+                self.metrics.bypass(canary)
+            };
+
             let context = self.count(moment, (canary, step), &mut interval, instances, ready);
             self.health.add(&context, &interval);
             self.compare(&context, &interval, &mut findings);
@@ -271,21 +306,23 @@ impl Analysis {
             _ if is_down || instances.is_empty() => self.gone_intervals.saturating_add(1),
             _ => 0,
         };
-        (self.gone_intervals > MINUTE).then(|| {
-            let mut message = format!("{} {} has ", canary.service, canary.group);
-            message += &match instances {
-                [] => "lost all its instances".to_owned(),
-                _ => format!(
-                    "had no ready instance for {}",
-                    describe_time(&moment.rollout.plan, MINUTE)
-                ),
-            };
-            let last = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
-            if let Some(code) = last.and_then(|restart| restart.exit.code) {
-                message += &format!(". The last exit code was {code}");
-            }
-            Finding::new(Cause::CanaryGone, message)
-        })
+        if self.gone_intervals <= MINUTE {
+            return None;
+        }
+
+        let mut message = format!("{} {} has ", canary.service, canary.group);
+        message += &match instances {
+            [] => "lost all its instances".to_owned(),
+            _ => format!(
+                "had no ready instance for {}",
+                describe_time(&moment.rollout.plan, MINUTE)
+            ),
+        };
+        let last = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
+        if let Some(code) = last.and_then(|restart| restart.exit.code) {
+            message += &format!(". The last exit code was {code}");
+        }
+        Some(Finding::new(Cause::CanaryGone, message))
     }
 
     /// Counts the time and the calls of an interval, and removes the failures of starts from it.
@@ -297,41 +334,53 @@ impl Analysis {
         instances: Sides<Vec<&'a Instance>>,
         ready: Sides<Vec<&'a Instance>>,
     ) -> Context<'a> {
-        let (rollout, plan) = (moment.rollout, &moment.rollout.plan);
+        let rollout = moment.rollout;
+        let plan = &moment.rollout.plan;
         let is_connecting = self.is_connecting(moment, canary, ready.canary.is_empty());
         let metrics = self.metrics.releases(&step);
-        let (shared, verdict) = (&mut self.shared, &mut self.verdict);
+        let shared = &mut self.shared;
+        let verdict = &mut self.verdict;
+
         let mut added = shared.clock.record(interval.calls());
-        let Sides {
-            canary: own,
-            control,
-        } = &mut interval.sides;
+        let sides = &mut interval.sides;
         if is_connecting {
             // These calls went to another release, so they are no failures, and no evidence.
-            let unreachable = std::mem::take(&mut own.load.unreachable);
+            let unreachable = std::mem::take(&mut sides.canary.load.unreachable);
             let has_missed_calls = unreachable > 0 || ready.canary.is_empty();
-            added *= u32::from(own.load.calls > 0 || !has_missed_calls);
+            if has_missed_calls && sides.canary.load.calls == 0 {
+                added = 0;
+            }
         }
         if plan.if_no_data == IfNoData::Continue || plan.ignore.iter().any(|name| name == CALLS) {
             added = 1;
         }
-        verdict.canary_calls = verdict.canary_calls.saturating_add(own.load.calls);
-        verdict.control_calls = verdict.control_calls.saturating_add(control.load.calls);
-        shared.canary_calls = shared.canary_calls.saturating_add(own.load.calls);
-        if control.load.calls > 0 {
-            let open = own
+
+        let calls = sides.as_ref().map(|sample| sample.load.calls);
+        verdict.canary_calls = verdict.canary_calls.saturating_add(calls.canary);
+        verdict.control_calls = verdict.control_calls.saturating_add(calls.control);
+        shared.canary_calls = shared.canary_calls.saturating_add(calls.canary);
+        if calls.control > 0 {
+            let open = sides
+                .canary
                 .load
                 .time_in_flight
                 .div_duration_f64(step::interval(plan));
             shared.old_streams.get_or_insert(open);
         }
         shared.clock.since_shipped += u32::from(rollout.has_shipped);
-        shared.canary_starts.remove_failures(own, &ready.canary);
-        (shared.control_starts).remove_failures(control, &ready.control);
-        // Without any reported call, only time can tell.
+
+        shared
+            .canary_starts
+            .remove_failures(&mut sides.canary, &ready.canary);
+        shared
+            .control_starts
+            .remove_failures(&mut sides.control, &ready.control);
+
+        // Without any reported call, only the time shows whether the canary is warm.
         let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64
             || shared.canary_calls == 0 && plan.if_no_data == IfNoData::Continue;
         shared.clock.advance(added, moment.elapsed, is_warm);
+
         Context {
             rollout,
             canary,
@@ -354,11 +403,19 @@ impl Analysis {
 
     /// Whether callers may not have connected yet: after the first step, a restart or an undrain.
     fn is_connecting(&mut self, moment: &Moment<'_>, canary: &Canary, is_unready: bool) -> bool {
-        let (rollout, now_ms) = (moment.rollout, moment.now_ms);
-        self.unready_at_ms = is_unready.then_some(now_ms).or(self.unready_at_ms);
-        let restart = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
-        let restart = restart.map(|restart| restart.exit.at_ms);
+        let rollout = moment.rollout;
+        let now_ms = moment.now_ms;
+        if is_unready {
+            self.unready_at_ms = Some(now_ms);
+        }
+
+        let restart = canary
+            .restarts
+            .iter()
+            .rfind(|restart| restart.is_of_canary)
+            .map(|restart| restart.exit.at_ms);
         let first_calls = (rollout.step == Some(0)).then_some(rollout.step_started_at_ms);
+
         let within = CONNECTED_WITHIN + step::interval(&rollout.plan);
         let mut starts = [self.unready_at_ms, restart, first_calls]
             .into_iter()
@@ -366,26 +423,41 @@ impl Analysis {
         starts.any(|at_ms| u128::from(now_ms.abs_diff(at_ms)) < within.as_millis())
     }
 
-    fn compare(&mut self, context: &Context<'_>, interval: &Interval, findings: &mut Findings) {
+    /// Gives the interval to each signal that applies in this step. Returns their answers, the most
+    /// urgent one first.
+    fn assess_signals(
+        &mut self,
+        context: &Context<'_>,
+        interval: &Interval,
+    ) -> Vec<(&'static str, Assessment)> {
         let earlier = std::mem::take(&mut self.verdict.signals);
+        self.evidence = 0.0;
+        self.must_store = false;
+
         let mut results = Vec::new();
-        (self.evidence, self.must_store) = (0.0, false);
         for judged in &mut self.signals {
-            if context.step.phase < Phase::Shipped
-                || judged.signal.needs_no_control(&context.rollout.plan)
-            {
-                let earlier = earlier
-                    .iter()
-                    .find(|result| result.name == judged.signal.name);
-                let assessment = judged.assess(context, interval, &self.health, earlier);
-                self.evidence = self.evidence.max(assessment.evidence);
-                self.must_store |= assessment.must_store;
-                results.push((judged.signal.name, assessment));
+            let signal = judged.signal;
+            let has_control = context.step.phase < Phase::Shipped;
+            if !has_control && !signal.needs_no_control(&context.rollout.plan) {
+                continue;
             }
+
+            let earlier = earlier.iter().find(|result| result.name == signal.name);
+            let assessment = judged.assess(context, interval, &self.health, earlier);
+            self.evidence = self.evidence.max(assessment.evidence);
+            self.must_store |= assessment.must_store;
+            results.push((signal.name, assessment));
         }
+
         results.sort_by_key(|(_, assessment)| {
             Reverse(assessment.classification.max(Classification::NotJudged))
         });
+        results
+    }
+
+    /// Records the answers of all signals in the verdict and in the `findings`.
+    fn compare(&mut self, context: &Context<'_>, interval: &Interval, findings: &mut Findings) {
+        let results = self.assess_signals(context, interval);
 
         // If instances have crashed, failed calls are probably only a symptom of that.
         let crashes = results
@@ -397,13 +469,16 @@ impl Analysis {
             })
             .map(|(_, restarts)| restarts.message.clone());
 
-        let (mut wrong_responses, mut control_loss) = (0.0, None);
+        let mut wrong_responses = 0.0;
+        let mut control_loss = None;
         for (name, assessment) in results {
             control_loss = control_loss.or(assessment.control_loss);
             if assessment.classification == Classification::WorseCount {
                 wrong_responses += assessment.wrong_responses;
             }
-            let (classification, message) = (assessment.classification, assessment.message);
+
+            let classification = assessment.classification;
+            let message = assessment.message;
             let cause = match classification {
                 Classification::ServiceWorse | Classification::ServiceUnsettled => {
                     Cause::ServiceWorse
@@ -419,6 +494,7 @@ impl Analysis {
                 }
                 _ => message.clone(),
             };
+
             findings
                 .signals
                 .push((classification, Finding::new(cause, reason)));
@@ -429,6 +505,7 @@ impl Analysis {
                 metrics: assessment.metrics,
             });
         }
+
         // A slow answer is better than an error.
         let fails = findings.find(Classification::WorseCount).is_some();
         let problem = self
@@ -439,11 +516,12 @@ impl Analysis {
         findings.only_side_beyond = self.health.only_side_beyond(context);
     }
 
-    /// What a new leader must not lose, besides the evidence.
-    fn notable_state(&self) -> (bool, bool, u64) {
-        let is_control_worse = !self.verdict.control_problem.is_empty();
-        let cold_failures = self.shared.canary_starts.failures;
-        (self.bypass.is_some(), is_control_worse, cold_failures)
+    fn notable_state(&self) -> NotableState {
+        NotableState {
+            is_bypassed: self.bypass.is_some(),
+            is_control_worse: !self.verdict.control_problem.is_empty(),
+            cold_failures: self.shared.canary_starts.failures,
+        }
     }
 }
 
@@ -463,6 +541,7 @@ impl Judged {
         if self.signal.uses_served_calls(interval.origin) {
             assessment.remark("this is from the metrics of the instances");
         }
+
         let is_count = matches!(
             self.signal.source,
             Source::Counts(..) | Source::Restarts(_) | Source::Responses(_)
@@ -480,8 +559,8 @@ impl Judged {
         {
             // The rollback was not possible. The proof stays valid, even if the faults have ended.
             assessment.classification = Classification::WorseCount;
-            (assessment.message, assessment.metrics) =
-                (earlier.message.clone(), earlier.metrics.clone());
+            assessment.message = earlier.message.clone();
+            assessment.metrics = earlier.metrics.clone();
         } else if assessment.classification == Classification::TooFewCalls
             && context.rollout.plan.if_no_data == IfNoData::Continue
         {

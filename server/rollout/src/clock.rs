@@ -79,11 +79,13 @@ impl Clock {
     pub(crate) fn record(&mut self, calls: u64) -> u32 {
         self.weight = (self.weight + 1).min(60 * MINUTE);
         self.mean_calls += (calls as f64 - self.mean_calls) / f64::from(self.weight);
+
         if calls == 0 || (calls as f64) < CALLS_PART_MIN * self.mean_calls {
             self.silent = self.silent.saturating_add(1);
             self.silent_calls = self.silent_calls.saturating_add(calls);
             return 0;
         }
+
         // A burst also has the calls of the silent intervals before it.
         let baseline = std::mem::replace(&mut self.baseline_calls, self.mean_calls);
         let covered = if baseline > 0.0 {
@@ -92,7 +94,9 @@ impl Clock {
             1
         };
         let counted = covered.clamp(1, self.silent.min(MINUTE) + 1);
-        (self.silent, self.silent_calls) = (0, 0);
+
+        self.silent = 0;
+        self.silent_calls = 0;
         counted
     }
 }

@@ -79,17 +79,22 @@ impl Controller {
     /// Counts one [`TICK`]. Returns the services whose totals [`Self::judge`] needs now.
     pub fn tick(&mut self, registry: &Registry, history: &History) -> Vec<ServiceName> {
         let rollouts = registry.rollouts();
-        (self.rollouts).retain(|id, _| rollouts.get(*id).is_some_and(|rollout| rollout.is_open()));
+        self.rollouts
+            .retain(|id, _| rollouts.get(*id).is_some_and(|rollout| rollout.is_open()));
+
         let mut services = Vec::new();
         for rollout in rollouts.open() {
-            let tracked = self.rollouts.entry(rollout.id);
-            let tracked = tracked.or_insert_with(|| Tracked::new(rollout, history));
+            let tracked = self
+                .rollouts
+                .entry(rollout.id)
+                .or_insert_with(|| Tracked::new(rollout, history));
             tracked.tick(rollout);
             if tracked.ticks_left == 0 && rollout.is_judged() {
                 let canaries = rollout.canaries.iter();
                 services.extend(canaries.map(|canary| canary.service.clone()));
             }
         }
+
         // A shipped rollout and its successor have the same service. Its calls must count once.
         services.sort_unstable();
         services.dedup();
@@ -112,18 +117,16 @@ impl Controller {
 
     /// The instances to scrape in this tick. Call it before [`Self::judge`].
     pub fn scrape_targets(&mut self, registry: &Registry) -> Vec<ScrapeTarget> {
-        let due = self
-            .rollouts
-            .iter_mut()
-            .filter(|(_, tracked)| tracked.ticks_left == 0);
-        let targets = due.filter_map(|(id, tracked)| {
-            let rollout = registry
-                .rollouts()
-                .get(*id)
-                .filter(|rollout| rollout.is_judged())?;
-            Some(tracked.judge.scrape_targets(registry, rollout))
-        });
-        targets.flatten().collect()
+        let mut targets = Vec::new();
+        for (id, tracked) in &mut self.rollouts {
+            if tracked.ticks_left == 0
+                && let Some(rollout) = registry.rollouts().get(*id)
+                && rollout.is_judged()
+            {
+                targets.extend(tracked.judge.scrape_targets(registry, rollout));
+            }
+        }
+        targets
     }
 
     /// Adds the result of a scrape, whenever it has arrived. `at` is from a monotonic clock.
@@ -145,11 +148,13 @@ impl Controller {
         queries: &Queries,
         now_ms: u64,
     ) -> Vec<QueryTarget> {
-        let targets = self.rollouts.iter_mut().filter_map(|(id, tracked)| {
-            let rollout = registry.rollouts().get(*id)?;
-            Some(tracked.judge.due_queries(rollout, queries, now_ms))
-        });
-        targets.flatten().collect()
+        let mut targets = Vec::new();
+        for (id, tracked) in &mut self.rollouts {
+            if let Some(rollout) = registry.rollouts().get(*id) {
+                targets.extend(tracked.judge.due_queries(rollout, queries, now_ms));
+            }
+        }
+        targets
     }
 
     /// Adds the result of a query, whenever it has arrived. See [`Judge::add_answer`].
@@ -171,11 +176,14 @@ impl Controller {
         let failed_calls = poll.failed_calls();
         let mut decisions = Vec::new();
         for (id, tracked) in &mut self.rollouts {
-            let rollout = registry.rollouts().get(*id);
-            let Some(rollout) = rollout.filter(|_| tracked.ticks_left == 0) else {
+            if tracked.ticks_left > 0 {
+                continue;
+            }
+            let Some(rollout) = registry.rollouts().get(*id) else {
                 continue;
             };
             tracked.ticks_left = interval_seconds(&rollout.plan);
+
             let services = rollout
                 .canaries
                 .iter()
@@ -199,10 +207,12 @@ impl Controller {
                 judge.set_dependency(causes.max_by_key(|cause| cause.change.is_some()));
                 judge.add(registry, rollout, &period.services, now_ms);
             }
+
             let (mut to, finding) = judge.decide(registry, rollout);
             if to == Move::Stay && judge.is_teardown_due(rollout) {
                 to = tear_down(registry, rollout, &mut decisions);
             }
+
             tracked.unsaved += 1;
             let must_store = rollout.is_judged() && judge.must_store();
             if is_news(rollout, to, &finding) || must_store || tracked.unsaved >= MINUTE {
@@ -258,7 +268,8 @@ impl Tracked {
         if self.judge.follow(rollout) {
             // The first interval of a step starts after its weights are committed. So the step is
             // never shorter than planned.
-            (self.cursor, self.refusal) = (Cursor::default(), None);
+            self.cursor = Cursor::default();
+            self.refusal = None;
             self.ticks_left = first_ticks(rollout);
         }
         self.ticks_left = self.ticks_left.saturating_sub(1);
@@ -266,9 +277,9 @@ impl Tracked {
 
     fn checkpoint(&self) -> RolloutCheckpoint {
         let mut checkpoint = self.judge.checkpoint();
-        checkpoint.waits_for = checkpoint
-            .waits_for
-            .or(self.refusal.as_ref().map(finding_to_wire));
+        if checkpoint.waits_for.is_none() {
+            checkpoint.waits_for = self.refusal.as_ref().map(finding_to_wire);
+        }
         checkpoint
     }
 }
@@ -299,7 +310,10 @@ fn tear_down(registry: &Registry, rollout: &Rollout, decisions: &mut Vec<Decisio
     let before = decisions.len();
     for canary in &rollout.canaries {
         let service = registry.service(&canary.service);
-        let controls = (canary.controls.iter()).filter_map(|name| service?.group(name));
+        let controls = canary
+            .controls
+            .iter()
+            .filter_map(|name| service?.group(name));
         // A newer group with the name of a control is another release.
         let left = controls.filter(|group| !group.retiring && group.created < rollout.id);
         decisions.extend(left.map(|group| Decision::TearDown {
@@ -308,6 +322,7 @@ fn tear_down(registry: &Registry, rollout: &Rollout, decisions: &mut Vec<Decisio
             group: group.name.clone(),
         }));
     }
+
     if decisions.len() == before {
         Move::EndTeardown
     } else {

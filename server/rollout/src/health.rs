@@ -98,7 +98,7 @@ impl Health {
         settings: HealthSettings,
     ) -> Self {
         let state = stored.unwrap_or_else(|| State {
-            baseline: Baseline::of(before, interval_seconds(plan), SERVICE_FAILURES),
+            baseline: Baseline::from_history(before, interval_seconds(plan), SERVICE_FAILURES),
             // The first calls of a rollout are usual ones. Those of a bake may not be.
             successes: if plan.keeps_weights {
                 Successes::from_history(before, interval_seconds(plan))
@@ -128,6 +128,7 @@ impl Health {
         if interval.calls() == 0 {
             return;
         }
+
         // A visitor can cause any number of 429s, as of 404s. So they are no failures here.
         let faults = |side, fault, settings: &Settings| {
             let is_left_out =
@@ -135,8 +136,10 @@ impl Health {
             interval.sides[side].faults(fault, context.ready[side].len() > 1, is_left_out)
         };
         let failed = Sides::from_fn(|side| faults(side, Fault::Failure, &self.settings.failures));
+
         let failures = Sides::from_fn(|side| {
-            let (sample, outliers) = (&interval.sides[side], &mut self.outliers[side]);
+            let sample = &interval.sides[side];
+            let outliers = &mut self.outliers[side];
             let failures = &failed[side];
             outliers.add(failures, sample.unnamed_calls(), &context.ready[side]);
             // A call that found its release unreachable went to the other one.
@@ -161,6 +164,7 @@ impl Health {
             failures: failures[side],
             latency: baseline.latency_of(&interval.sides[side].table, &self.settings.latency),
         });
+
         let mut all = Values::sum([sides.canary, sides.control].into_iter());
         all.failures += Tally::new(1.0, 1.0) * interval.no_instance as f64;
         all.failures.total += self.state.successes.add(interval, &self.settings.successes);
@@ -171,6 +175,11 @@ impl Health {
             unsuccessful,
         });
 
+        self.update_state(context);
+    }
+
+    /// Updates what a new leader gets, after an interval has entered the window.
+    fn update_state(&mut self, context: &Context<'_>) {
         // An outage may have begun within the last minute.
         let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.unsuccessful(count));
         self.state.recent_harm = if quarter.mean() > minute.mean() {
@@ -187,6 +196,7 @@ impl Health {
                 .baseline
                 .forget_outage(minutes, SERVICE_FAILURES, has_all_calls);
         }
+
         if !context.is_after_step_back() {
             self.compare_control(context);
         }
@@ -208,46 +218,59 @@ impl Health {
     /// The answer of the signal `service`.
     pub(crate) fn assess(&self, context: &Context<'_>) -> Assessment {
         if self.state.baseline.failed.is_none() {
-            if let Some(message) = self.describe_outage(context) {
-                return Assessment::new(Classification::ServiceWorse, message);
-            }
-            let before = if context.rollout.is_bake() {
-                format!(
-                    "{} got weight. The registry keeps the calls of one hour",
-                    context.canary.group
-                )
-            } else {
-                "the bake".to_owned()
-            };
-            let message = format!(
-                "there is no baseline, because the control did not have {CALLS_MIN} calls, spread over \
-                 at least {}, before {before}",
-                describe_time(&context.rollout.plan, SETTLING)
-            );
-            return Assessment::new(Classification::NotJudged, message);
+            return self.assess_without_baseline(context);
         }
         if context.rollout.is_service_overruled {
             let message = "an operator has promoted the rollout, so it steps back no more";
             return Assessment::new(Classification::NotJudged, message);
         }
+
         let beyond = |all, part| self.describe_excess(context, all, part);
-        let lasts =
-            |all, part| beyond(all, part).filter(|_| self.window.last(all).len() == all as usize);
+        let lasts = |all: u32, part| {
+            if self.window.last(all).len() < all as usize {
+                return None;
+            }
+            beyond(all, part)
+        };
         let worse = lasts(MINUTE, QUARTER).or_else(|| lasts(SETTLING, MINUTE));
         let recently = || beyond(QUARTER, QUARTER).or_else(|| beyond(MINUTE, MINUTE));
+
         let (classification, message) = match worse {
             Some((MetricUnit::Milliseconds, slow)) if context.rollout.is_bake() => {
                 (self.slowness_in_bake(context), slow)
             }
             Some((_, worse)) => (Classification::ServiceWorse, worse),
-            None => recently()
-                .map(|(_, recently)| (Classification::ServiceUnsettled, recently))
-                .unwrap_or_default(),
+            None => match recently() {
+                Some((_, message)) => (Classification::ServiceUnsettled, message),
+                None => (Classification::Passes, String::new()),
+            },
         };
         Assessment {
             metrics: self.metrics(self.last(MINUTE)),
             ..Assessment::new(classification, message)
         }
+    }
+
+    /// Without a baseline, only an outage can be found.
+    fn assess_without_baseline(&self, context: &Context<'_>) -> Assessment {
+        if let Some(message) = self.describe_outage(context) {
+            return Assessment::new(Classification::ServiceWorse, message);
+        }
+
+        let before = if context.rollout.is_bake() {
+            format!(
+                "{} got weight. The registry keeps the calls of one hour",
+                context.canary.group
+            )
+        } else {
+            "the bake".to_owned()
+        };
+        let message = format!(
+            "there is no baseline, because the control did not have {CALLS_MIN} calls, spread over \
+             at least {}, before {before}",
+            describe_time(&context.rollout.plan, SETTLING)
+        );
+        Assessment::new(Classification::NotJudged, message)
     }
 
     /// The release that was beyond the thresholds of the baseline throughout the last minute, if
@@ -256,7 +279,11 @@ impl Health {
         // The first minute after a step back cannot be compared.
         let is_comparable =
             context.rollout.stepped_back_from.is_none() || context.elapsed >= 2 * MINUTE;
-        let minute = self.last_minute().filter(|_| is_comparable)?;
+        if !is_comparable {
+            return None;
+        }
+
+        let minute = self.last_minute()?;
         let is_beyond = |values| self.metrics(values).iter().any(|metric| metric.is_beyond);
         let side = Side::BOTH.into_iter().find(|side| {
             let other = minute[side.other()];
@@ -315,10 +342,12 @@ impl Health {
         count: u32,
         length: u32,
     ) -> Option<(MetricUnit, String)> {
-        let periods = Vec::from_iter(self.window.last(count).map(|period| period.all));
-        let parts = periods.chunks(length as usize);
-        let parts =
-            Vec::from_iter(parts.map(|part| self.metrics(Values::sum(part.iter().copied()))));
+        let periods: Vec<_> = self.window.last(count).map(|period| period.all).collect();
+        let parts: Vec<_> = periods
+            .chunks(length as usize)
+            .map(|part| self.metrics(Values::sum(part.iter().copied())))
+            .collect();
+
         let all = self.last(count);
         let (_, metric) = self
             .metrics(all)
@@ -329,6 +358,7 @@ impl Health {
                     || clearly_exceeds(all.failures.total, metric.threshold() * all.failures.calls);
                 metric.is_beyond && is_clear && parts.iter().all(|part| part[*index].is_beyond)
             })?;
+
         let [now, of_baseline, threshold] = [metric.canary(), metric.control(), metric.threshold()]
             .map(|value| format_value(metric.unit(), value));
         let message = format!(
@@ -344,27 +374,38 @@ impl Health {
 
     /// Compares values with the baseline, which takes the place of the control.
     fn metrics(&self, values: Values) -> Vec<Metric> {
-        let (baseline, settings) = (&self.state.baseline, &self.settings.failures);
-        let threshold =
-            (!settings.is_ignored).then(|| SERVICE_FAILURES.at_least(settings.threshold));
-        let failures = (values.failures, baseline.failed, threshold);
-        let latency = (values.latency, baseline.latency, self.latency_threshold());
-        let both = [
-            ("failure rate", MetricUnit::Ratio, failures),
-            ("mean latency", MetricUnit::Milliseconds, latency),
-        ];
-        let metrics = both
-            .into_iter()
-            .filter_map(|(name, unit, (now, of_baseline, threshold))| {
-                let threshold = Some(threshold?.above(of_baseline?));
+        let baseline = &self.state.baseline;
+        let compare =
+            |name: &str, unit, now: Tally, baseline: Option<f64>, threshold: Option<Threshold>| {
+                let highest = threshold?.above(baseline?);
                 Some(metric(
                     name,
                     unit,
-                    Sides::new(now.mean(), of_baseline),
-                    threshold,
+                    Sides::new(now.mean(), baseline),
+                    Some(highest),
                 ))
-            });
-        metrics.collect()
+            };
+
+        let failures = compare(
+            "failure rate",
+            MetricUnit::Ratio,
+            values.failures,
+            baseline.failed,
+            self.failure_threshold(),
+        );
+        let latency = compare(
+            "mean latency",
+            MetricUnit::Milliseconds,
+            values.latency,
+            baseline.latency,
+            self.latency_threshold(),
+        );
+        failures.into_iter().chain(latency).collect()
+    }
+
+    fn failure_threshold(&self) -> Option<Threshold> {
+        let settings = &self.settings.failures;
+        (!settings.is_ignored).then(|| SERVICE_FAILURES.at_least(settings.threshold))
     }
 
     fn latency_threshold(&self) -> Option<Threshold> {

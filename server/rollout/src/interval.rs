@@ -76,22 +76,23 @@ pub(crate) fn faults_of(row: &Row, fault: Fault) -> Tally {
     Tally::new(fault.includes(row.status).into(), is_counted.into()) * row.sums.calls as f64
 }
 
+/// The calls that these groups have made, by the called service.
+fn outgoing_calls(service: &ServiceLoad, groups: &[GroupName]) -> BTreeMap<ServiceName, Calls> {
+    let mut sums = BTreeMap::<ServiceName, Calls>::new();
+    for ((group, called), calls) in &service.outgoing {
+        if groups.contains(group) {
+            let sum = sums.entry(called.clone()).or_default();
+            *sum = sum.merge(*calls);
+        }
+    }
+    sums
+}
+
 impl Interval {
-    pub(crate) fn of(service: &ServiceLoad, canary: &Canary) -> Self {
+    pub(crate) fn new(service: &ServiceLoad, canary: &Canary) -> Self {
         Self {
-            sides: groups(canary).map(|groups| Sample::of(service, groups)),
-            outgoing: groups(canary).map(|groups| {
-                let mut sums = BTreeMap::<_, Calls>::new();
-                for ((_, called), calls) in service
-                    .outgoing
-                    .iter()
-                    .filter(|((group, _), _)| groups.contains(group))
-                {
-                    let sum = sums.entry(called.clone()).or_default();
-                    *sum = sum.merge(*calls);
-                }
-                sums
-            }),
+            sides: groups(canary).map(|groups| Sample::new(service, groups)),
+            outgoing: groups(canary).map(|groups| outgoing_calls(service, groups)),
             no_instance: service.groups.get(&None).map_or(0, |load| load.calls),
             ..Self::default()
         }
@@ -101,15 +102,18 @@ impl Interval {
     pub(crate) fn use_served(&mut self, origin: Origin, mut served: Sides<Sample>) {
         self.origin = origin;
         for side in Side::BOTH {
-            let (own, mut served) = (&mut self.sides[side], std::mem::take(&mut served[side]));
+            let reported = &mut self.sides[side];
+            let mut served = std::mem::take(&mut served[side]);
+
             if origin == Origin::Instances {
-                served.load.unreachable = own.load.unreachable;
-                served.samples = std::mem::take(&mut own.samples);
-                *own = served;
+                served.load.unreachable = reported.load.unreachable;
+                served.samples = std::mem::take(&mut reported.samples);
+                *reported = served;
             } else {
-                (own.table, own.load.latencies) = (served.table, Latencies::default());
+                reported.table = served.table;
+                reported.load.latencies = Latencies::default();
                 for (id, load) in served.instances {
-                    own.instances.entry(id).or_default().latency_total = load.latency_total;
+                    reported.instances.entry(id).or_default().latency_total = load.latency_total;
                 }
             }
         }
@@ -118,25 +122,18 @@ impl Interval {
     /// The calls that only the instances have counted, with an estimate for those instances that
     /// were not scraped. Several controls cannot be told apart, so they are left out.
     pub(crate) fn scraped(&self, canary: &Canary) -> Vec<(ServiceName, GroupName, Load)> {
-        let sides = Side::BOTH.into_iter().filter_map(|side| {
-            let (Sample { load, coverage, .. }, [group]) =
-                (&self.sides[side], groups(canary)[side])
-            else {
-                return None;
-            };
-            let factor = 1.0 / coverage.max(0.001);
-            let all = |count: u64| (count as f64 * factor).round() as u64;
-            let latency = Duration::try_from_secs_f64(load.latency_total.as_secs_f64() * factor);
-            let load = Load {
-                calls: all(load.calls),
-                errors: all(load.errors),
-                client_errors: all(load.client_errors),
-                latency_total: latency.unwrap_or_default(),
-                ..Load::default()
-            };
-            Some((canary.service.clone(), group.clone(), load))
-        });
-        sides.filter(|_| self.origin == Origin::Instances).collect()
+        if self.origin != Origin::Instances {
+            return Vec::new();
+        }
+
+        let mut scraped = Vec::new();
+        for side in Side::BOTH {
+            if let [group] = groups(canary)[side] {
+                let load = self.sides[side].estimate_whole_load();
+                scraped.push((canary.service.clone(), group.clone(), load));
+            }
+        }
+        scraped
     }
 
     pub(crate) fn calls(&self) -> u64 {
@@ -155,12 +152,14 @@ impl Sample {
             }
             true
         });
+
         let loads = calls
             .rows()
-            .map(|row| Load::of_status(row.status, row.sums.calls));
+            .map(|row| Load::from_status(row.status, row.sums.calls));
         let mut load = loads.fold(Load::default(), Load::merge);
         let successes: Sums = calls.rows().filter(|row| row.is_success()).sum();
         load.latency_total = Duration::from_micros(successes.micros);
+
         self.load = self.load.merge(load);
         self.instances.insert(instance.clone(), load);
         self.table.merge(&calls);
@@ -174,7 +173,8 @@ impl Sample {
         has_several: bool,
         is_left_out: impl Fn(&str, &Row) -> bool,
     ) -> Breakdown {
-        let (mut faults, mut left_out) = (Breakdown::default(), Tally::default());
+        let mut faults = Breakdown::default();
+        let mut left_out = Tally::default();
         for (method, rows) in self.table.methods() {
             for row in rows {
                 if is_left_out(method, row) {
@@ -184,17 +184,37 @@ impl Sample {
                 }
             }
         }
+
         let all = Tally::from(fault.rate(&self.load));
         faults.all = all - left_out;
+        if !has_several {
+            return faults;
+        }
+
         // Callers do not report the methods of each instance, so all instances lose the same part.
-        let kept = |of: fn(Tally) -> f64| of(faults.all) / of(all).max(1.0);
-        let (kept_faults, kept_calls) = (kept(|tally| tally.total), kept(|tally| tally.calls));
-        for (id, load) in self.instances.iter().filter(|_| has_several) {
-            let own = Tally::from(fault.rate(load));
-            let own = Tally::new(own.total * kept_faults, own.calls * kept_calls);
-            faults.parts.insert(instance_part(id), own);
+        let kept_faults = faults.all.total / all.total.max(1.0);
+        let kept_calls = faults.all.calls / all.calls.max(1.0);
+        for (id, load) in &self.instances {
+            let reported = Tally::from(fault.rate(load));
+            let kept = Tally::new(reported.total * kept_faults, reported.calls * kept_calls);
+            faults.parts.insert(instance_part(id), kept);
         }
         faults
+    }
+
+    /// Scales the calls of the scraped instances up to all instances of the release.
+    fn estimate_whole_load(&self) -> Load {
+        let load = &self.load;
+        let factor = 1.0 / self.coverage.max(0.001);
+        let scale = |count: u64| (count as f64 * factor).round() as u64;
+        let latency = Duration::try_from_secs_f64(load.latency_total.as_secs_f64() * factor);
+        Load {
+            calls: scale(load.calls),
+            errors: scale(load.errors),
+            client_errors: scale(load.client_errors),
+            latency_total: latency.unwrap_or_default(),
+            ..Load::default()
+        }
     }
 
     /// The calls whose instance was not named, if that is the usual case for this service.
@@ -208,7 +228,8 @@ impl Sample {
         }
     }
 
-    fn of(service: &ServiceLoad, groups: &[GroupName]) -> Self {
+    /// Sums up the calls to the groups of one release.
+    fn new(service: &ServiceLoad, groups: &[GroupName]) -> Self {
         let mut sample = Self {
             coverage: 1.0,
             ..Self::default()
@@ -217,8 +238,12 @@ impl Sample {
             let called = Some(group.clone());
             let load = service.groups.get(&called).copied();
             sample.load = sample.load.merge(load.unwrap_or_default());
+
             let instances = service.instances.get(group).into_iter().flatten();
-            (sample.instances).extend(instances.map(|(id, load)| (id.clone(), *load)));
+            sample
+                .instances
+                .extend(instances.map(|(id, load)| (id.clone(), *load)));
+
             if let Some(table) = service.tables.get(&called) {
                 sample.table.merge(table);
             }
@@ -226,7 +251,9 @@ impl Sample {
                 sample.samples.merge(samples);
             }
             for (name, loads) in &service.identities {
-                (sample.identities).extend(loads.get(&called).map(|load| (name.clone(), *load)));
+                sample
+                    .identities
+                    .extend(loads.get(&called).map(|load| (name.clone(), *load)));
             }
         }
         sample

@@ -39,9 +39,9 @@ const COLLECTING_BAKES: u32 = 12;
 /// registry has made.
 #[derive(Debug)]
 pub struct Judge {
-    /// In the order of the rollout's canaries.
+    /// The analysis of each service, in the order of the rollout's canaries.
     services: Vec<Analysis>,
-    /// Without `services` and `intervals`.
+    /// The checkpoint, without its fields `services` and `intervals`.
     state: RolloutCheckpoint,
     /// Whether polling callers still use an older route. Calls are judged meanwhile, but the time
     /// of a step does not begin.
@@ -63,6 +63,7 @@ impl Judge {
             let before = history.minutes(service, &canary.controls, canary.baseline_until_ms);
             Analysis::new(&rollout.plan, stored.next().unwrap_or_default(), &before)
         });
+
         let mut judge = Self {
             services: services.collect(),
             state,
@@ -76,27 +77,32 @@ impl Judge {
 
     /// Begins the current step of the rollout, if it is a new one. Returns whether it is.
     pub fn follow(&mut self, rollout: &Rollout) -> bool {
-        let position = rollout.position();
-        let Some(index) = position.filter(|_| self.state.step != position) else {
+        let Some(index) = rollout.position() else {
             return false;
         };
+        if self.state.step == Some(index) {
+            return false;
+        }
+
         let state = &mut self.state;
-        (state.step, state.highest_step) = (position, state.highest_step.max(index));
-        (
-            state.elapsed_intervals,
-            state.waited_intervals,
-            state.worse_intervals,
-        ) = (0, 0, 0);
+        state.step = Some(index);
+        state.highest_step = state.highest_step.max(index);
+        state.elapsed_intervals = 0;
+        state.waited_intervals = 0;
+        state.worse_intervals = 0;
         state.waits_for = None;
+
         let is_stepped_back = rollout.stepped_back_from.is_some();
         if is_stepped_back != state.is_stepped_back {
             state.steps_back += u32::from(is_stepped_back);
-            (state.is_stepped_back, state.healthy_intervals) = (is_stepped_back, 0);
+            state.is_stepped_back = is_stepped_back;
+            state.healthy_intervals = 0;
         }
-        let step = Step::of(&rollout.plan, index);
-        self.services
-            .iter_mut()
-            .for_each(|service| service.begin_step(&step));
+
+        let step = Step::new(&rollout.plan, index);
+        for service in &mut self.services {
+            service.begin_step(&step);
+        }
         true
     }
 
@@ -114,6 +120,7 @@ impl Judge {
             .elapsed_intervals
             .saturating_add(self.has_begun().into());
         self.state.elapsed_intervals = elapsed;
+
         let moment = Moment {
             registry,
             rollout,
@@ -125,6 +132,7 @@ impl Judge {
         {
             service.add(&moment, canary, load);
         }
+
         let evidence = self
             .services
             .iter()
@@ -132,6 +140,7 @@ impl Judge {
             .fold(0.0, f64::max);
         self.state.evidence_percent =
             (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
+
         self.count_times(rollout);
     }
 
@@ -139,10 +148,18 @@ impl Judge {
     /// interval. A service stays worse than its baseline for some time after its failures have
     /// ended, so a dependency that has recovered is remembered for that time.
     pub(crate) fn set_dependency(&mut self, found: Option<Dependency>) {
-        let earlier = self.dependency.take().map(|(cause, age)| (cause, age + 1));
-        let earlier = earlier.filter(|(_, age)| *age <= TREND);
-        let best = earlier.into_iter().chain(found.map(|cause| (cause, 0)));
-        self.dependency = best.max_by_key(|(cause, _)| cause.change.is_some());
+        let earlier = self
+            .dependency
+            .take()
+            .map(|(cause, age)| (cause, age + 1))
+            .filter(|(_, age)| *age <= TREND);
+        let found = found.map(|cause| (cause, 0));
+
+        // A dependency with a recent change is preferred, and otherwise the newer finding.
+        self.dependency = earlier
+            .into_iter()
+            .chain(found)
+            .max_by_key(|(cause, _)| cause.change.is_some());
     }
 
     /// The calls of the last interval that only the instances have counted.
@@ -154,13 +171,18 @@ impl Judge {
 
     /// The instances to scrape. Call it once for each interval.
     pub fn scrape_targets(&mut self, registry: &Registry, rollout: &Rollout) -> Vec<ScrapeTarget> {
-        let services = self.services.iter_mut().zip(&rollout.canaries).enumerate();
-        let services = services.filter(|_| self.state.step.is_some());
-        let targets = services.filter_map(|(index, (analysis, canary))| {
-            let service = registry.service(&canary.service)?;
-            Some(analysis.metrics.targets(service, rollout, index))
-        });
-        targets.flatten().collect()
+        let mut targets = Vec::new();
+        if self.state.step.is_none() {
+            return targets;
+        }
+
+        let services = self.services.iter_mut().zip(&rollout.canaries);
+        for (index, (analysis, canary)) in services.enumerate() {
+            if let Some(service) = registry.service(&canary.service) {
+                targets.extend(analysis.metrics.targets(service, rollout, index));
+            }
+        }
+        targets
     }
 
     /// Adds the result of a scrape to the current interval. `at` is from a monotonic clock.
@@ -183,13 +205,13 @@ impl Judge {
         now_ms: u64,
     ) -> Vec<QueryTarget> {
         let mut targets = Vec::new();
-        if !rollout.is_judged()
-            || self
-                .step(rollout)
-                .is_none_or(|step| step.phase > Phase::Bake)
-        {
+        let has_queries = self
+            .step(rollout)
+            .is_some_and(|step| step.phase <= Phase::Bake);
+        if !rollout.is_judged() || !has_queries {
             return targets;
         }
+
         let services = self.services.iter_mut().zip(&rollout.canaries);
         for (index, (analysis, canary)) in services.enumerate() {
             let Some(control) = canary.controls.first() else {
@@ -223,6 +245,7 @@ impl Judge {
             self.state.waits_for = None;
             return stay;
         }
+
         // A new leader does not know yet whether the control is worse.
         let has_findings = self
             .services
@@ -231,12 +254,14 @@ impl Judge {
         if self.state.step.is_some() && !has_findings {
             return stay;
         }
+
         let ((action, finding), worse_control) = self.look_up(registry, rollout);
         let waits = matches!(action, Action::Wait(_) | Action::Hold);
         self.state.waits_for = waits.then(|| finding_to_wire(&finding));
         if let Some(finding) = self.end_of_analysis(registry, rollout, waits.then_some(&finding)) {
             return (Move::Finalize, finding);
         }
+
         // The change to a hold tells people why. A rollout that is paused or held already makes no
         // such change when its canary begins to fail.
         if action == Action::Hold
@@ -246,10 +271,28 @@ impl Judge {
         {
             return (Move::Warn, finding);
         }
+
         let is_collecting = finding.cause == Cause::Analysis && self.is_collecting_calls(rollout);
         let is_late = self.is_late(rollout) && !is_collecting;
-        let (state, is_paused) = (&mut self.state, rollout.state == State::Paused);
-        state.waited_intervals += u32::from(waits && is_late && !is_paused);
+        if waits && is_late && rollout.state != State::Paused {
+            self.state.waited_intervals += 1;
+        }
+
+        self.choose_move(rollout, (action, finding), worse_control)
+    }
+
+    /// Turns the decision of the table into a move of the registry, and records what later
+    /// decisions must know about it.
+    fn choose_move(
+        &mut self,
+        rollout: &Rollout,
+        (action, finding): Decided,
+        worse_control: Option<Finding>,
+    ) -> (Move, Finding) {
+        let stay = (Move::Stay, Finding::default());
+        let is_paused = rollout.state == State::Paused;
+        let state = &mut self.state;
+
         match action {
             Action::EndBake(Move::Pass) => (Move::Pass, self.passed_bake(rollout)),
             Action::EndBake(verdict) => (verdict, finding),
@@ -264,11 +307,15 @@ impl Judge {
             Action::TryRollBack => {
                 state.step_back_reason.clone_from(&finding.message);
                 state.is_trial = true;
-                (Move::TryRollBack, moves::with(finding, moves::TRIAL))
+                (
+                    Move::TryRollBack,
+                    moves::add_sentences(finding, moves::TRIAL),
+                )
             }
             Action::Return => {
                 if let Some(control) = worse_control {
-                    (state.is_way_back_broken, state.step_back_reason) = (true, control.message);
+                    state.is_way_back_broken = true;
+                    state.step_back_reason = control.message;
                 }
                 (Move::Return, finding)
             }
@@ -311,23 +358,24 @@ impl Judge {
     }
 
     fn has_worse_canary(&self) -> bool {
-        let findings = self.services.iter().flat_map(|service| &service.findings);
-        let mut signals = findings.flat_map(|findings| &findings.signals);
-        signals.any(|(classification, _)| *classification >= Classification::WorseUnderLoad)
+        self.classifications()
+            .any(|classification| classification >= Classification::WorseUnderLoad)
+    }
+
+    /// The latest answers of all signals of all services.
+    fn classifications(&self) -> impl Iterator<Item = Classification> {
+        self.services
+            .iter()
+            .flat_map(|service| &service.findings)
+            .flat_map(|findings| &findings.signals)
+            .map(|(classification, _)| *classification)
     }
 
     /// Counts for how long the states have lasted that the table of moves waits for.
     fn count_times(&mut self, rollout: &Rollout) {
-        let findings = self.services.iter().flat_map(|service| &service.findings);
-        let classifications = Vec::from_iter(
-            findings
-                .flat_map(|findings| &findings.signals)
-                .map(|(classification, _)| *classification),
-        );
         let has = |wanted: &[Classification]| {
-            classifications
-                .iter()
-                .any(|classification| wanted.contains(classification))
+            self.classifications()
+                .any(|classification| wanted.contains(&classification))
         };
         let is_silent = self
             .services
@@ -339,21 +387,38 @@ impl Judge {
             Classification::Suspected,
         ]);
         let is_worse = has(&[Classification::WorseMean, Classification::LastingWorseMean]);
+        let is_inconclusive = has(&[Classification::Inconclusive]);
+        let is_suspected = has(&[Classification::Suspected]);
         let waits_for_dependency =
             self.dependency.is_some() && has(&[Classification::ServiceWorse]);
-        let state = &mut self.state;
+
         // A query can be worse although no caller reports its calls.
-        let needs_calls = rollout.plan.if_no_data == IfNoData::Hold;
-        state.worse_intervals += u32::from(is_worse && !(is_silent && needs_calls));
-        state.worse_intervals *= u32::from(is_worse || has(&[Classification::Inconclusive]));
-        state.suspected_intervals =
-            (state.suspected_intervals + 1) * u32::from(has(&[Classification::Suspected]));
-        state.healthy_intervals =
-            (state.healthy_intervals + u32::from(!is_silent)) * u32::from(is_healthy);
+        let lacks_calls = is_silent && rollout.plan.if_no_data == IfNoData::Hold;
+        let state = &mut self.state;
+        if is_worse {
+            state.worse_intervals += u32::from(!lacks_calls);
+        } else if !is_inconclusive {
+            state.worse_intervals = 0;
+        }
+
+        if is_suspected {
+            state.suspected_intervals += 1;
+        } else {
+            state.suspected_intervals = 0;
+        }
+
+        if is_healthy {
+            state.healthy_intervals += u32::from(!is_silent);
+        } else {
+            state.healthy_intervals = 0;
+        }
+
         state.dependency_intervals += u32::from(waits_for_dependency);
         if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back {
-            (state.steps_back, state.dependency_intervals) = (0, 0);
+            state.steps_back = 0;
+            state.dependency_intervals = 0;
         }
+
         // The calls of an outage cannot prove that the canary is good. So the step begins again
         // afterwards, as it does after a step back.
         self.is_in_outage |= waits_for_dependency;
@@ -365,21 +430,20 @@ impl Judge {
 
     /// Returns the decision of the table of moves, and the finding that a control is worse.
     fn look_up(&self, registry: &Registry, rollout: &Rollout) -> (Decided, Option<Finding>) {
-        let obstacle = |action| {
-            let refusal = match action {
-                Action::Advance => return registry.check_next_step(rollout).err(),
-                Action::Return => {
-                    return registry
-                        .check_step(rollout, rollout.stepped_back_from?)
-                        .err();
-                }
-                Action::StepBack => registry.check_step_back(rollout).err(),
-                _ => registry.check_roll_back(rollout).err(),
-            };
-            refusal.map(|refusal| Finding::new(Cause::ControlTooSmall, refusal.to_string()))
-        };
-        let (state, step) = (&self.state, self.step(rollout));
+        let obstacle = |action| find_obstacle(registry, rollout, action);
+        let state = &self.state;
+        let step = self.step(rollout);
         let needed = step.map_or(0, |step| step.intervals);
+        let has_seen_a_minute = self
+            .services
+            .iter()
+            .all(|service| service.clock().seen >= MINUTE)
+            || state.elapsed_intervals >= LONG_WINDOW;
+        let has_full_controls = rollout.canaries.iter().all(|canary| {
+            let service = registry.service(&canary.service);
+            service.is_some_and(|service| service.check_control(canary).is_ok())
+        });
+
         let situation = Situation {
             rollout,
             step,
@@ -390,11 +454,7 @@ impl Judge {
                 .collect(),
             is_late: self.is_late(rollout),
             is_complete: self.counted_intervals() >= needed && self.has_full_windows(rollout),
-            has_seen_a_minute: self
-                .services
-                .iter()
-                .all(|service| service.clock().seen >= MINUTE)
-                || state.elapsed_intervals >= LONG_WINDOW,
+            has_seen_a_minute,
             awaits_callers: !self.has_begun() && rollout.is_live(),
             dependency: self.dependency.as_ref().map(|(cause, _)| cause),
             past: state,
@@ -402,10 +462,7 @@ impl Judge {
                 .services
                 .iter()
                 .find_map(|service| unjudged_service(&service.verdict)),
-            has_full_controls: rollout.canaries.iter().all(|canary| {
-                let service = registry.service(&canary.service);
-                service.is_some_and(|service| service.check_control(canary).is_ok())
-            }),
+            has_full_controls,
             obstacle: &obstacle,
         };
         (moves::decide(&situation), situation.worse_control())
@@ -420,14 +477,24 @@ impl Judge {
         waits_for: Option<&Finding>,
     ) -> Option<Finding> {
         let hour = step::intervals_of(&rollout.plan, STEP_BACK_SECONDS);
-        let is_over = (self.services.iter()).any(|service| service.clock().since_shipped >= hour);
+        let is_over = self
+            .services
+            .iter()
+            .any(|service| service.clock().since_shipped >= hour);
         let cannot_judge = self
             .services
             .iter()
             .all(|service| unjudged_service(&service.verdict).is_some());
         let has_ended =
             !rollout.is_live() && (is_over || cannot_judge || !registry.keeps_controls(rollout));
-        has_ended.then(|| waits_for.filter(|_| is_over).cloned().unwrap_or_default())
+
+        if !has_ended {
+            return None;
+        }
+        match waits_for {
+            Some(finding) if is_over => Some(finding.clone()),
+            _ => Some(Finding::default()),
+        }
     }
 
     fn is_late(&self, rollout: &Rollout) -> bool {
@@ -442,6 +509,7 @@ impl Judge {
             let calls = service.verdict.canary_calls + service.verdict.control_calls;
             calls < COLLECTED_CALLS && !service.clock().lacks_calls()
         };
+
         // A script has said how long it wants to wait for its bake.
         !rollout.is_bake()
             && self.state.elapsed_intervals < limit
@@ -453,7 +521,7 @@ impl Judge {
     }
 
     fn step(&self, rollout: &Rollout) -> Option<Step> {
-        self.state.step.map(|index| Step::of(&rollout.plan, index))
+        self.state.step.map(|index| Step::new(&rollout.plan, index))
     }
 
     fn counted_intervals(&self) -> u32 {
@@ -476,16 +544,20 @@ impl Judge {
 
     /// The verdict of a bake that has passed.
     fn passed_bake(&mut self, rollout: &Rollout) -> Finding {
+        self.keep_verdicts_of_bake();
+
+        let message = if rollout.plan.judges_only_service() {
+            summary::describe_whole_service(&self.services)
+        } else {
+            summary::describe_shipped(rollout, &self.services)
+        };
+        Finding::new(Cause::None, message)
+    }
+
+    fn keep_verdicts_of_bake(&mut self) {
         for service in &mut self.services {
             service.bake = Some(service.verdict.clone());
         }
-
-        let message = if rollout.plan.judges_only_service() {
-            summary::of_service(&self.services)
-        } else {
-            summary::of_shipped(rollout, &self.services)
-        };
-        Finding::new(Cause::None, message)
     }
 
     /// The move after a step that has passed: a planned pause, or the next step.
@@ -493,15 +565,13 @@ impl Judge {
         let Some(step) = self.step(rollout) else {
             return (Move::Advance, Finding::default());
         };
-        for service in self
-            .services
-            .iter_mut()
-            .filter(|_| step.phase == Phase::Bake)
-        {
-            service.bake = Some(service.verdict.clone());
+        if step.phase == Phase::Bake {
+            self.keep_verdicts_of_bake();
         }
+
         // After a step back, the steps that have had their pause do not pause again.
-        let (plan, is_new) = (&rollout.plan, step.index == self.state.highest_step);
+        let plan = &rollout.plan;
+        let is_new = step.index == self.state.highest_step;
         let passed = format!("the step at {}% has passed", percent(step.share));
         if is_new && plan.pause_for_checks && rollout.resumed_from == Cause::None {
             let message = format!("{passed}, and waits for the check of the deploy job");
@@ -511,12 +581,27 @@ impl Judge {
             let message = format!("{passed}, and --pause-at names it");
             return (Move::Pause, Finding::new(Cause::PauseAt, message));
         }
-        let message = rollout
-            .is_at_last_step()
-            .then(|| summary::of_shipped(rollout, &self.services));
-        (
-            Move::Advance,
-            Finding::new(Cause::None, message.unwrap_or_default()),
-        )
+
+        let message = if rollout.is_at_last_step() {
+            summary::describe_shipped(rollout, &self.services)
+        } else {
+            String::new()
+        };
+        (Move::Advance, Finding::new(Cause::None, message))
     }
+}
+
+/// Asks the registry why an action is not possible now.
+fn find_obstacle(registry: &Registry, rollout: &Rollout, action: Action) -> Option<Finding> {
+    let refusal = match action {
+        Action::Advance => return registry.check_next_step(rollout).err(),
+        Action::Return => {
+            return registry
+                .check_step(rollout, rollout.stepped_back_from?)
+                .err();
+        }
+        Action::StepBack => registry.check_step_back(rollout).err(),
+        _ => registry.check_roll_back(rollout).err(),
+    };
+    refusal.map(|refusal| Finding::new(Cause::ControlTooSmall, refusal.to_string()))
 }

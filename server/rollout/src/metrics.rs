@@ -63,10 +63,10 @@ pub(crate) struct Metrics {
 /// The calls to one release in some intervals.
 #[derive(Debug, Default)]
 struct Traffic {
-    /// By the scraped instances, in so many seconds of all of them.
+    /// The calls that the scraped instances have served, and the sum of their scraped seconds.
     served: Table,
     seconds: f64,
-    /// By callers: all attempts, and those with a method.
+    /// The attempts that callers have reported: all of them, and those with a method.
     reported: f64,
     with_methods: f64,
     /// The highest weight, from 0 to 1.
@@ -102,14 +102,15 @@ impl Metrics {
         rollout: &Rollout,
         index: usize,
     ) -> Vec<ScrapeTarget> {
-        let (mut chosen, mut targets) = (Vec::new(), Vec::new());
+        let mut chosen = Vec::new();
         for side in Side::BOTH {
             let groups = groups(&rollout.canaries[index])[side];
             let is_ready = |instance: &&Arc<Instance>| {
                 instance.status() == Status::Ready && groups.contains(instance.group())
             };
-            let mut ready = Vec::from_iter(service.instances().filter(is_ready));
+            let mut ready: Vec<_> = service.instances().filter(is_ready).collect();
             self.ready[side] = ready.len();
+
             ready.retain(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some());
             ready.sort_by_key(|instance| {
                 !self
@@ -124,14 +125,18 @@ impl Metrics {
                     .map(|instance| (side, instance)),
             );
         }
+
         let has_room = self.instances.len() < REMEMBERED_MAX;
         self.instances.retain(|id, known| {
             let found = chosen.iter().find(|(_, instance)| instance.id() == id);
             known.is_chosen = found.is_some();
-            found.map_or(has_room && known.has_metrics(), |(side, _)| {
-                *side == known.side
-            })
+            match found {
+                Some((side, _)) => *side == known.side,
+                None => has_room && known.has_metrics(),
+            }
         });
+
+        let mut targets = Vec::new();
         let counters = Selector::parse_all(&rollout.plan.counters).unwrap_or_default();
         for (side, instance) in chosen {
             let known = self
@@ -158,7 +163,8 @@ impl Metrics {
         result: Result<Scrape, ScrapeError>,
     ) {
         if let Some(known) = self.instances.get_mut(target.instance.id()) {
-            (known.is_pending, known.is_costly) = (false, target.is_costly);
+            known.is_pending = false;
+            known.is_costly = target.is_costly;
             known.add(at, result, &mut self.methods);
         }
     }
@@ -176,8 +182,10 @@ impl Metrics {
     ) {
         self.intervals = self.intervals.saturating_add(1);
         if self.instances.is_empty() {
-            return self.last_minute.clear();
+            self.last_minute.clear();
+            return;
         }
+
         let shares = Sides::new(step.part(), 1.0 - step.part());
         let mut traffic =
             Sides::from_fn(|side| Traffic::reported(load, groups(canary)[side], shares[side]));
@@ -187,6 +195,7 @@ impl Metrics {
                 traffic[side].share = traffic[side].share.max(before[side].share);
             }
         }
+
         let mut served = Sides::<Sample>::default();
         for (id, known) in &mut self.instances {
             let of_release = &mut traffic[known.side];
@@ -198,6 +207,12 @@ impl Metrics {
             served[known.side].add_served(id, &calls);
         }
         self.last_minute.push(traffic);
+        self.use_served_if_unreported(interval, served);
+    }
+
+    /// Puts the `served` calls into the interval, if callers have reported too few calls or too few
+    /// methods in the last minute.
+    fn use_served_if_unreported(&self, interval: &mut Interval, mut served: Sides<Sample>) {
         // A new canary may have no series of calls before its first call.
         let has = |side, is_usable: fn(&Scraped) -> bool| {
             self.instances
@@ -207,14 +222,18 @@ impl Metrics {
         if !has(Side::Canary, Scraped::has_answered) || !has(Side::Control, Scraped::counts_calls) {
             return;
         }
-        let (minute, mut all) = (self.traffic(0), 0.0);
-        for (side, traffic) in Side::BOTH.map(|side| (side, &minute[side])) {
+
+        let minute = self.traffic(0);
+        let mut all = 0.0;
+        for side in Side::BOTH {
+            let traffic = &minute[side];
             if probes::may_be_most(&traffic.served, traffic.seconds) {
                 served[side] = Sample::default();
             } else {
                 all += traffic.served.calls() as f64 * self.scale(side);
             }
         }
+
         let enough = (REPORTED_PART_MIN * all)
             .min(REPORTED_CALLS_MIN * self.last_minute.iter().len() as f64);
         let lacks = |of: fn(&Traffic) -> f64| of(&minute.canary) + of(&minute.control) < enough;
@@ -228,12 +247,11 @@ impl Metrics {
     /// The metrics of both releases in the last minutes of this step.
     pub(crate) fn releases(&self, step: &Step) -> Sides<Release> {
         Sides::from_fn(|side| {
-            Release::of(
-                self.instances
-                    .iter()
-                    .filter(|(_, known)| known.side == side),
-                self.intervals.min(step.intervals),
-            )
+            let instances = self
+                .instances
+                .iter()
+                .filter(|(_, known)| known.side == side);
+            Release::new(instances, self.intervals.min(step.intervals))
         })
     }
 
@@ -274,6 +292,7 @@ impl Traffic {
             let [by_weight, by_name] = [&load.groups, &load.by_name]
                 .map(|loads| loads.get(&called).copied().unwrap_or_default());
             let all = by_weight.merge(by_name);
+
             // Calls by rule are served too. They must not make the reports look incomplete.
             traffic.with_methods += load
                 .tables

@@ -22,6 +22,9 @@ use crate::step::{Phase, SETTLING, Step, TREND, WAIT_MAX, describe_time, wait_li
 /// After so many steps back, a rollout waits for an operator.
 const STEPS_BACK_MAX: u32 = 3;
 
+/// A wait that does not become a hold, however long it lasts.
+const WAIT_WITHOUT_LIMIT: Action = Action::Wait(u32::MAX);
+
 pub(crate) const TRIAL: &str =
     "The control has lost capacity, so the rollback is first tried at the first step";
 
@@ -38,7 +41,7 @@ pub(crate) struct Findings {
 #[derive(Debug)]
 pub(crate) struct Dependency {
     pub(crate) cause: LikelyCause,
-    /// Its last change, if that was shortly before its alarm.
+    /// The dependency's last change, if that was shortly before its alarm.
     pub(crate) change: Option<RecentChange>,
 }
 
@@ -48,8 +51,9 @@ pub(crate) struct Situation<'a> {
     /// `None` before the first step.
     pub(crate) step: Option<Step>,
     pub(crate) services: Vec<&'a Findings>,
-    /// Whether the planned time of the step has elapsed, and whether enough of it had calls.
+    /// Whether the planned time of the step has elapsed.
     pub(crate) is_late: bool,
+    /// Whether enough intervals of the step have had calls.
     pub(crate) is_complete: bool,
     /// Whether this leader has seen the calls of one minute of the step.
     pub(crate) has_seen_a_minute: bool,
@@ -70,9 +74,10 @@ pub(crate) struct Situation<'a> {
 /// What a rollout does next.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Action {
-    /// The time of the step is not over, and nothing speaks against it.
+    /// The time of the step is not over, and no signal objects to it.
     Run,
-    /// The step waits. It is held when it has waited for longer than this beyond its time.
+    /// The step waits. It is held when it has waited for more than so many intervals after its
+    /// planned time.
     Wait(u32),
     Hold,
     Advance,
@@ -96,217 +101,248 @@ pub(crate) fn decide(situation: &Situation<'_>) -> Decided {
     }
 
     let (mut action, finding) = restrict(situation, table(situation));
-    let (rollout, waited) = (situation.rollout, situation.past.waited_intervals);
-    if matches!(action, Action::Wait(limit) if waited > limit || rollout.state == State::Held) {
+    let rollout = situation.rollout;
+    if let Action::Wait(limit) = action
+        && (situation.past.waited_intervals > limit || rollout.state == State::Held)
+    {
         action = Action::Hold;
     }
-    // A pipeline must end, but not by giving all calls to a control that is known to be unfit.
-    // After a rollout has shipped, no pipeline is waiting for it.
-    let is_awaited = rollout.state != State::Paused && !rollout.has_shipped;
-    let is_control_fit = situation.has_full_controls && !situation.past.is_way_back_broken;
-    if action == Action::Hold
-        && rollout.plan.if_held == IfHeld::RollBack
-        && is_awaited
-        && is_control_fit
-    {
-        let rollback = restrict(situation, (Action::RollBack, finding.clone()));
-        if rollback.0 == Action::RollBack {
-            return rollback;
+
+    if action == Action::Hold && situation.prefers_rollback_to_hold() {
+        let (restricted, reason) = restrict(situation, (Action::RollBack, finding.clone()));
+        if restricted == Action::RollBack {
+            return (restricted, reason);
         }
     }
     (action, finding)
 }
 
+/// Returns the decision of the first row that applies.
 fn table(situation: &Situation<'_>) -> Decided {
-    let (rollout, plan, past) = (situation.rollout, &situation.rollout.plan, situation.past);
-    let phase = situation.step.map(|step| step.phase);
-    let is_stepped_back = rollout.stepped_back_from.is_some();
-    // A shipped release can be compared with its control again only at the share of the bake.
-    let is_above_repeated_bake = rollout.has_shipped && phase > Some(Phase::Bake);
-    let wait = |limit, finding| (Action::Wait(limit), finding);
+    control_is_worse(situation)
+        .or_else(|| rollback_is_on_trial(situation))
+        .or_else(|| canary_is_worse_in_count(situation))
+        .or_else(|| canary_is_worse_in_mean(situation))
+        .or_else(|| service_is_worse(situation))
+        .or_else(|| stepped_back_too_often(situation))
+        .or_else(|| canary_is_suspected(situation))
+        .or_else(|| evidence_is_missing(situation))
+        .unwrap_or_else(|| nothing_is_wrong(situation))
+}
 
-    // 1. The control is worse. A step back is undone, and `restrict` forbids a lower share.
-    if let Some(control) = situation.worse_control()
-        && is_stepped_back
-        && !situation.is_other_canary_worse()
-    {
-        return (
-            Action::Return,
-            with(
-                control,
-                "So the rollout has undone its step back. A rollback may do harm",
-            ),
-        );
+/// Row 1: the control is worse. A step back is undone, and [`restrict`] forbids a lower share.
+fn control_is_worse(situation: &Situation<'_>) -> Option<Decided> {
+    let control = situation.worse_control()?;
+    if !situation.is_stepped_back() || situation.is_other_canary_worse() {
+        return None;
     }
 
-    // The trial of a rollback is completed after a minute, unless row 1 has undone it.
-    if is_stepped_back && past.is_trial && rollout.step == Some(0) {
-        let reason = Finding::new(Cause::Analysis, &past.step_back_reason);
-        if situation.has_seen_a_minute {
-            return (Action::RollBack, reason);
-        }
-        return wait(u32::MAX, with(reason, TRIAL));
+    let sentences = "So the rollout has undone its step back. A rollback may do harm";
+    Some((Action::Return, add_sentences(control, sentences)))
+}
+
+/// The trial of a rollback is completed after a minute, unless row 1 has undone it.
+fn rollback_is_on_trial(situation: &Situation<'_>) -> Option<Decided> {
+    let past = situation.past;
+    let is_on_trial =
+        situation.is_stepped_back() && past.is_trial && situation.rollout.step == Some(0);
+    if !is_on_trial {
+        return None;
     }
 
-    // 2. The canary is worse in a count. A shipped release first needs a control again.
-    if let Some(worse) = situation
+    let reason = Finding::new(Cause::Analysis, &past.step_back_reason);
+    if situation.has_seen_a_minute {
+        Some((Action::RollBack, reason))
+    } else {
+        Some((WAIT_WITHOUT_LIMIT, add_sentences(reason, TRIAL)))
+    }
+}
+
+/// Row 2: the canary is worse in a count. A shipped release only steps back, because it first needs
+/// a control again.
+fn canary_is_worse_in_count(situation: &Situation<'_>) -> Option<Decided> {
+    // Unlike in `Situation::find`, all services count here, also one whose control does harm.
+    let worse = situation
         .services
         .iter()
-        .find_map(|service| service.find(Classification::WorseCount))
-    {
-        let is_done = phase == Some(Phase::Shipped);
-        return (
-            if is_done {
-                Action::StepBack
-            } else {
-                Action::RollBack
-            },
-            worse,
-        );
-    }
+        .find_map(|service| service.find(Classification::WorseCount))?;
 
-    // 3. The canary is worse, but its load or its cold start may explain that. It gets the same
-    // load as the control again, or may warm up for some minutes.
+    if situation.phase() == Some(Phase::Shipped) {
+        Some((Action::StepBack, worse))
+    } else {
+        Some((Action::RollBack, worse))
+    }
+}
+
+/// Row 3: the canary is worse, but its load or its cold start may explain that. It gets the same
+/// load as the control again, or may warm up for some minutes.
+fn canary_is_worse_in_mean(situation: &Situation<'_>) -> Option<Decided> {
     if let Some(worse) = situation.find(Classification::WorseUnderLoad) {
-        return (Action::StepBack, worse);
-    }
-    if let Some(worse) = situation
-        .find(Classification::LastingWorseMean)
-        .or_else(|| situation.find(Classification::WorseMean))
-    {
-        let lasts = situation.find(Classification::LastingWorseMean).is_some()
-            && past.worse_intervals > TREND;
-        if lasts || past.worse_intervals > WAIT_MAX {
-            return (Action::RollBack, worse);
-        }
-        return wait(
-            u32::MAX,
-            with(worse, "The step waits to see whether that improves"),
-        );
+        return Some((Action::StepBack, worse));
     }
 
-    // 4. The whole service is worse than its baseline. A step back tests whether the canary is the
-    // cause. Above the bake, a shipped release goes lower only if its control does well there.
-    // But a dependency that fails after a change of its own is the better suspect, for some time.
-    let service =
-        situation
-            .find(Classification::ServiceWorse)
-            .map(|worse| match situation.dependency {
-                Some(dependency) => with(worse, &dependency.describe()),
-                None => worse,
-            });
-    if let Some(worse) = service.clone() {
-        let mut services = situation.services.iter();
-        let is_canary_alone =
-            services.any(|service| service.only_side_beyond == Some(Side::Canary));
-        let is_control_untested = is_above_repeated_bake && rollout.is_live() && !is_canary_alone;
-        let can_move_back = rollout.step_back_target().is_some() || rollout.is_bake();
-        if can_move_back && !is_control_untested {
-            if situation
-                .dependency
-                .is_some_and(|dependency| dependency.change.is_some())
-                && !is_canary_alone
-                && past.dependency_intervals < WAIT_MAX
-            {
-                return wait(u32::MAX, with(worse, "So the rollout waits at this step"));
-            }
-            return (Action::StepBack, worse);
-        }
+    let (worse, intervals_max) = match situation.find(Classification::LastingWorseMean) {
+        Some(lasting) => (lasting, TREND),
+        None => (situation.find(Classification::WorseMean)?, WAIT_MAX),
+    };
+    if situation.past.worse_intervals > intervals_max {
+        return Some((Action::RollBack, worse));
     }
-    if let Some(worse) = service {
-        let sentence = if is_stepped_back && !rollout.has_shipped {
+
+    let sentence = "The step waits to see whether that improves";
+    Some((WAIT_WITHOUT_LIMIT, add_sentences(worse, sentence)))
+}
+
+/// Row 4: the whole service is worse than its baseline. A step back tests whether the canary is the
+/// cause.
+fn service_is_worse(situation: &Situation<'_>) -> Option<Decided> {
+    let rollout = situation.rollout;
+    let mut worse = situation.find(Classification::ServiceWorse)?;
+    if let Some(dependency) = situation.dependency {
+        worse = add_sentences(worse, &dependency.describe());
+    }
+
+    // Above the bake, a shipped release goes lower only if its control does well there.
+    let is_canary_alone = situation
+        .services
+        .iter()
+        .any(|service| service.only_side_beyond == Some(Side::Canary));
+    let is_control_untested =
+        situation.is_above_repeated_bake() && rollout.is_live() && !is_canary_alone;
+    let can_move_back = rollout.step_back_target().is_some() || rollout.is_bake();
+    if !can_move_back || is_control_untested {
+        let sentence = if situation.is_stepped_back() && !rollout.has_shipped {
             "A step back has not ended that, so the canary's share is not the cause. But the \
              canary still runs: it may hold a lock, or run a job"
         } else {
             "The rollout waits at this step"
         };
-        return wait(WAIT_MAX, with(worse, sentence));
-    }
-    if is_stepped_back && past.steps_back >= STEPS_BACK_MAX {
-        let reason = Finding::new(Cause::ServiceWorse, &past.step_back_reason);
-        let sentence = format!(
-            "That has made the rollout step back {} times, so the release is the likely cause",
-            past.steps_back
-        );
-        return (Action::Hold, with(reason, &sentence));
+        return Some((Action::Wait(WAIT_MAX), add_sentences(worse, sentence)));
     }
 
-    // 5. A suspicion cannot be settled. The rollout is held at its first step.
-    if let Some(suspicion) = situation.find(Classification::Suspected) {
-        let may_step_back = rollout.step_back_target().is_some()
-            && !rollout.has_shipped
-            && !rollout.is_suspicion_overruled;
-        return match past.suspected_intervals > SETTLING || rollout.state == State::Held {
-            false => wait(u32::MAX, suspicion),
-            true if may_step_back => (Action::StepBack, suspicion),
-            true => (Action::Hold, suspicion),
-        };
+    // For some time, a dependency that fails after a change of its own is the more likely cause.
+    let has_dependency_changed = situation
+        .dependency
+        .is_some_and(|dependency| dependency.change.is_some());
+    if has_dependency_changed && !is_canary_alone && situation.past.dependency_intervals < WAIT_MAX
+    {
+        let sentence = "So the rollout waits at this step";
+        return Some((WAIT_WITHOUT_LIMIT, add_sentences(worse, sentence)));
     }
 
-    // 6. A signal is inconclusive, or calls are too few.
+    Some((Action::StepBack, worse))
+}
+
+/// The end of row 4: after [`STEPS_BACK_MAX`] steps back, the rollout does not return by itself.
+fn stepped_back_too_often(situation: &Situation<'_>) -> Option<Decided> {
+    let past = situation.past;
+    if !situation.is_stepped_back() || past.steps_back < STEPS_BACK_MAX {
+        return None;
+    }
+
+    let reason = Finding::new(Cause::ServiceWorse, &past.step_back_reason);
+    let sentence = format!(
+        "That has made the rollout step back {} times, so the release is the likely cause",
+        past.steps_back
+    );
+    Some((Action::Hold, add_sentences(reason, &sentence)))
+}
+
+/// Row 5: a suspicion cannot be settled. The rollout is held at its first step.
+fn canary_is_suspected(situation: &Situation<'_>) -> Option<Decided> {
+    let rollout = situation.rollout;
+    let suspicion = situation.find(Classification::Suspected)?;
+
+    let has_lasted = situation.past.suspected_intervals > SETTLING || rollout.state == State::Held;
+    let may_step_back = rollout.step_back_target().is_some()
+        && !rollout.has_shipped
+        && !rollout.is_suspicion_overruled;
+    let action = if !has_lasted {
+        WAIT_WITHOUT_LIMIT
+    } else if may_step_back {
+        Action::StepBack
+    } else {
+        Action::Hold
+    };
+    Some((action, suspicion))
+}
+
+/// Row 6: a signal is inconclusive, calls are too few, or callers still use the earlier weights.
+fn evidence_is_missing(situation: &Situation<'_>) -> Option<Decided> {
+    let wait = Action::Wait(wait_limit(&situation.rollout.plan));
+
     if let Some(unclear) = situation.find(Classification::Inconclusive) {
-        return wait(wait_limit(plan), unclear);
+        return Some((wait, unclear));
     }
     if let Some(unsettled) = situation.find(Classification::ServiceUnsettled) {
-        return wait(WAIT_MAX, unsettled);
+        return Some((Action::Wait(WAIT_MAX), unsettled));
     }
-    if let Some(too_few) = situation
-        .find(Classification::TooFewCalls)
-        .filter(|_| situation.is_late)
+    if situation.is_late
+        && let Some(too_few) = situation.find(Classification::TooFewCalls)
     {
-        return wait(wait_limit(plan), too_few);
+        return Some((wait, too_few));
     }
     if situation.awaits_callers {
         let message = "callers that poll do not use the new weights yet";
-        return wait(wait_limit(plan), Finding::new(Cause::Analysis, message));
+        return Some((wait, Finding::new(Cause::Analysis, message)));
     }
+    None
+}
 
-    // 7. None of these. A step back ends when the service has been healthy for some minutes, and
-    // any other step when its time is over.
-    if is_stepped_back && (is_above_repeated_bake || !rollout.has_shipped) {
-        let (reason, settling) = (&past.step_back_reason, describe_time(plan, SETTLING));
+/// Row 7: no other row applies. A step back ends when the service has been healthy for some
+/// minutes, and any other step when its time is over.
+fn nothing_is_wrong(situation: &Situation<'_>) -> Decided {
+    let Situation { rollout, past, .. } = situation;
+
+    if situation.is_stepped_back() && (situation.is_above_repeated_bake() || !rollout.has_shipped) {
+        let settling = describe_time(&rollout.plan, SETTLING);
         if past.healthy_intervals >= SETTLING {
             let message = format!("the service has been within its thresholds for {settling}");
             return (Action::Return, Finding::new(Cause::None, message));
         }
+
         let message = format!(
-            "{reason}. The rollout returns when the service has been healthy for {settling}"
+            "{}. The rollout returns when the service has been healthy for {settling}",
+            past.step_back_reason
         );
-        return wait(WAIT_MAX, Finding::new(Cause::ServiceWorse, message));
+        return (
+            Action::Wait(WAIT_MAX),
+            Finding::new(Cause::ServiceWorse, message),
+        );
     }
-    let has_passed = situation.is_complete && rollout.is_live();
-    (
-        if has_passed {
-            Action::Advance
-        } else {
-            Action::Run
-        },
-        Finding::default(),
-    )
+
+    if situation.is_complete && rollout.is_live() {
+        (Action::Advance, Finding::default())
+    } else {
+        (Action::Run, Finding::default())
+    }
 }
 
 /// Replaces an action that would do harm, or is not possible, with a wait or a hold in place.
 fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
-    let (plan, past) = (&situation.rollout.plan, situation.past);
+    let plan = &situation.rollout.plan;
+    let past = situation.past;
     let verb = match action {
         Action::Run | Action::Wait(_) | Action::Hold | Action::EndBake(_) => {
             return (action, finding);
         }
         Action::Advance | Action::Return => {
-            let obstacle = (situation.obstacle)(action);
-            return obstacle.map_or((action, finding), |obstacle| {
-                (Action::Wait(wait_limit(plan)), obstacle)
-            });
+            return match (situation.obstacle)(action) {
+                Some(obstacle) => (Action::Wait(wait_limit(plan)), obstacle),
+                None => (action, finding),
+            };
         }
         Action::StepBack => "does not step back",
         Action::RollBack | Action::TryRollBack => "is not rolled back",
     };
+
     // An outage of the whole service often ends by itself.
     let in_place = if finding.cause == Cause::ServiceWorse && situation.rollout.is_live() {
         Action::Wait(WAIT_MAX)
     } else {
         Action::Hold
     };
+
     // A control that has shrunk may fail more calls than the canary does. A trial would end a
     // pause.
     let needs_trial = action == Action::RollBack
@@ -331,16 +367,15 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     } else {
         return (action, finding);
     };
-    (
-        instead,
-        with(finding, &format!("It {verb}, because {reason}")),
-    )
+
+    let sentence = format!("It {verb}, because {reason}");
+    (instead, add_sentences(finding, &sentence))
 }
 
 /// Adds sentences to a finding. Two findings can share a sentence, and it is said only once.
-pub(crate) fn with(mut finding: Finding, sentences: &str) -> Finding {
+pub(crate) fn add_sentences(mut finding: Finding, sentences: &str) -> Finding {
     for sentence in sentences.split(". ") {
-        if !finding.message.split(". ").any(|said| said == sentence) {
+        if !finding.message.split(". ").any(|known| known == sentence) {
             finding.message.extend([". ", sentence]);
         }
     }
@@ -359,8 +394,10 @@ impl Dependency {
 impl Findings {
     /// The reason of the first signal with this classification.
     pub(crate) fn find(&self, classification: Classification) -> Option<Finding> {
-        let found = self.signals.iter().find(|(own, _)| *own == classification);
-        found.map(|(_, finding)| finding.clone())
+        self.signals
+            .iter()
+            .find(|(found, _)| *found == classification)
+            .map(|(_, finding)| finding.clone())
     }
 
     /// Whether only the control makes the service worse. Going on then ends the harm.
@@ -373,11 +410,10 @@ impl Situation<'_> {
     /// The reason of the first signal with this classification. A service does not count while only
     /// its control does harm, because each wait would prolong that.
     pub(crate) fn find(&self, classification: Classification) -> Option<Finding> {
-        let mut services = self
-            .services
+        self.services
             .iter()
-            .filter(|service| !service.is_control_the_cause());
-        services.find_map(|service| service.find(classification))
+            .filter(|service| !service.is_control_the_cause())
+            .find_map(|service| service.find(classification))
     }
 
     pub(crate) fn worse_control(&self) -> Option<Finding> {
@@ -386,13 +422,35 @@ impl Situation<'_> {
             .find_map(|service| service.worse_control.clone())
     }
 
+    fn phase(&self) -> Option<Phase> {
+        self.step.map(|step| step.phase)
+    }
+
+    fn is_stepped_back(&self) -> bool {
+        self.rollout.stepped_back_from.is_some()
+    }
+
+    /// Whether a shipped release is above the share of the bake. Only at that share can it be
+    /// compared with its control again.
+    fn is_above_repeated_bake(&self) -> bool {
+        self.rollout.has_shipped && self.phase() > Some(Phase::Bake)
+    }
+
+    /// Whether a rollback takes the place of a hold. A pipeline must end, but not by giving all
+    /// calls to a control that is known to be unfit.
+    fn prefers_rollback_to_hold(&self) -> bool {
+        let rollout = self.rollout;
+        // After a rollout has shipped, no pipeline is waiting for it.
+        let is_awaited = rollout.state != State::Paused && !rollout.has_shipped;
+        let is_control_fit = self.has_full_controls && !self.past.is_way_back_broken;
+        rollout.plan.if_held == IfHeld::RollBack && is_awaited && is_control_fit
+    }
+
     /// Whether a canary is worse in a service whose control is not.
     fn is_other_canary_worse(&self) -> bool {
-        let others = self
-            .services
+        self.services
             .iter()
-            .filter(|service| service.worse_control.is_none());
-        others
+            .filter(|service| service.worse_control.is_none())
             .flat_map(|service| &service.signals)
             .any(|(classification, _)| *classification >= Classification::WorseMean)
     }

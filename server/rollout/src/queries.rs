@@ -75,7 +75,8 @@ pub(crate) struct Windows {
 pub fn check_queries(plan: &Plan, queries: &Queries) -> Result<(), Invalid> {
     for name in &plan.queries {
         let Some(query) = queries.get(name) else {
-            let rule = match Vec::from_iter(queries.keys().map(String::as_str)).join(", ") {
+            let names: Vec<&str> = queries.keys().map(String::as_str).collect();
+            let rule = match names.join(", ") {
                 names if names.is_empty() => {
                     "needs replicas that run with --prometheus and --queries".to_owned()
                 }
@@ -83,6 +84,7 @@ pub fn check_queries(plan: &Plan, queries: &Queries) -> Result<(), Invalid> {
             };
             return Err(Invalid::new("query", name, rule));
         };
+
         let needed = OBSERVATIONS_MIN as u64 * query.window_seconds;
         if u64::from(plan.bake_seconds) < needed {
             let rule = format!(
@@ -110,6 +112,7 @@ impl Query {
                 "its window must be 1 to {WINDOW_SECONDS_MAX} whole seconds"
             ));
         }
+
         let query = Query {
             template: template.trim().to_owned(),
             window_seconds,
@@ -135,8 +138,10 @@ impl Query {
     /// PromQL.
     pub fn fill_in(&self, service: &str, group: &str) -> String {
         let window = format!("{}s", self.window_seconds);
-        let text = self.template.replace(SERVICE, service);
-        text.replace(RELEASE, group).replace(WINDOW, &window)
+        self.template
+            .replace(SERVICE, service)
+            .replace(RELEASE, group)
+            .replace(WINDOW, &window)
     }
 }
 
@@ -159,6 +164,7 @@ impl Windows {
             });
             return None;
         };
+
         let starts = self.starts_ms.entry(name.to_owned());
         let (_, start_ms) = starts.or_insert((now_ms, now_ms));
         let is_over = now_ms >= *start_ms + 1_000 * query.window_seconds;
@@ -184,6 +190,7 @@ impl Windows {
         if starts.is_none_or(|(first_ms, _)| target.began_ms < *first_ms) {
             return;
         }
+
         let values = match result {
             Err(error) => Err(Problem::Failed(format!("has failed: {error}"))),
             Ok([Some(canary), Some(control)]) => Ok(Sides::new(canary, control)),

@@ -22,7 +22,7 @@ pub(crate) const LONG_WINDOW: u32 = 5 * MINUTE;
 /// A sum that is multiplied by this in each interval remembers about a [`LONG_WINDOW`].
 pub(crate) const DECAY: f64 = 1.0 - 1.0 / LONG_WINDOW as f64;
 
-/// No step waits longer than this beyond its time.
+/// The longest time that a step waits for a service to recover, or for a mean to improve.
 pub(crate) const WAIT_MAX: u32 = 15 * MINUTE;
 
 /// With fewer observations of a mean, the sign test cannot even make a detail inconclusive. The
@@ -55,8 +55,9 @@ pub(crate) enum Phase {
 
 impl Step {
     /// The step with this index.
-    pub fn of(plan: &Plan, index: u32) -> Self {
-        let (share, bake) = (plan.share(index), plan.bake_step());
+    pub fn new(plan: &Plan, index: u32) -> Self {
+        let share = plan.share(index);
+        let bake = plan.bake_step();
         let (phase, seconds) = match index {
             _ if plan.judges_only_service() => (Phase::Shipped, plan.bake_seconds),
             _ if index < bake => (Phase::BeforeBake, plan.step_seconds),

@@ -43,11 +43,13 @@ pub(crate) async fn serve(
     let cluster = ClusterServer::new(ClusterService::new(parts.clone()));
     let health = HealthService::Member(Box::new(parts.clone())).into_server();
     let raft_runtime = parts.cluster.peers.raft_runtime().clone();
+
     let peer = PeerServer::new(PeerService::new(
         parts,
         closing.clone(),
         Arc::clone(&acceptor.limit),
     ));
+
     let routes = reflection::add_to(Routes::new(discovery))
         .add_service(health)
         .add_service(registration.max_decoding_message_size(REQUEST_BYTES_MAX))
@@ -56,7 +58,9 @@ pub(crate) async fn serve(
         .add_service(sources.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX));
-    // So `trimtab console` needs no other address or port than the other commands.
+
+    // The main port also serves HTTP, so that `trimtab console` needs no other address or port than
+    // the other commands.
     let routes = Routes::from(routes.into_axum_router().merge(http_api));
     acceptor
         .serve(listener, Port::Main, routes, raft_runtime, closing)

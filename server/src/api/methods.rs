@@ -181,11 +181,13 @@ pub(crate) fn all() -> Methods {
 
 /// The routes of the HTTP API and of the console.
 pub(crate) fn http_routes() -> Router<ApiState> {
-    let methods = TABLE.iter().flat_map(|row| &row.methods);
-    methods.fold(Router::new(), |router, (method, server)| match server {
-        Server::Http(handler) => router.route(method.path, MethodRouter::clone(handler)),
-        _ => router,
-    })
+    let mut router = Router::new();
+    for (method, server) in TABLE.iter().flat_map(|row| &row.methods) {
+        if let Server::Http(handler) = server {
+            router = router.route(method.path, MethodRouter::clone(handler));
+        }
+    }
+    router
 }
 
 /// The paths that only the HTTP port answers.
@@ -205,27 +207,27 @@ fn row(access: Access, kind: Kind, action: &'static str) -> Row {
 }
 
 fn grpc(path: &'static str, access: Access, kind: Kind, action: &'static str) -> Row {
-    row(access, kind, action).with(Api::Grpc, path, Server::Grpc)
+    row(access, kind, action).with_method(Api::Grpc, path, Server::Grpc)
 }
 
 impl Row {
     fn get<T: 'static>(self, path: &'static str, handler: impl Handler<T, ApiState>) -> Row {
-        self.with(Get, path, Server::Http(Box::new(get(handler))))
+        self.with_method(Get, path, Server::Http(Box::new(get(handler))))
     }
 
     fn post<T: 'static>(self, path: &'static str, handler: impl Handler<T, ApiState>) -> Row {
-        self.with(Post, path, Server::Http(Box::new(post(handler))))
+        self.with_method(Post, path, Server::Http(Box::new(post(handler))))
     }
 
     fn http_port(self, path: &'static str) -> Row {
-        self.with(Get, path, Server::HttpPort)
+        self.with_method(Get, path, Server::HttpPort)
     }
 
     fn eureka(self, api: Api, path: &'static str) -> Row {
-        self.with(api, path, Server::Eureka)
+        self.with_method(api, path, Server::Eureka)
     }
 
-    fn with(mut self, api: Api, path: &'static str, server: Server) -> Row {
+    fn with_method(mut self, api: Api, path: &'static str, server: Server) -> Row {
         let method = Method {
             api,
             path,

@@ -50,7 +50,7 @@ pub(super) struct Line {
     actor: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     reason: String,
-    /// Of `instance`, or of the client that sent `request`.
+    /// The address of `instance`, or of the client that sent `request`.
     #[serde(skip_serializing_if = "String::is_empty")]
     address: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -74,16 +74,23 @@ fn time(at_ms: u64) -> String {
 impl Line {
     pub(super) fn route(change: &RouteChange, cluster: u64) -> Line {
         let kind = convert::change(change).kind().as_str_name();
-        let weights = match &change.subject {
-            Some(_) => BTreeMap::new(),
-            None => (change.after.weights.iter())
-                .map(|(group, weight)| (group.to_string(), weight))
-                .collect(),
-        };
-        let rules = change.after.rules.iter();
-        let rules = rules.filter(|_| change.subject.is_none());
+
+        // A change with a subject concerns one group or instance, so its line omits the route.
+        let mut weights = BTreeMap::new();
+        let mut rules = Vec::new();
+        if change.subject.is_none() {
+            let route = &change.after;
+            weights.extend(
+                route
+                    .weights
+                    .iter()
+                    .map(|(group, weight)| (group.to_string(), weight)),
+            );
+            rules.extend(route.rules.iter().map(ToString::to_string));
+        }
+
         Line {
-            rules: rules.map(ToString::to_string).collect(),
+            rules,
             kind: kind.trim_start_matches("CHANGE_KIND_").to_lowercase(),
             service: change.service.to_string(),
             change: change.subject.clone().unwrap_or_default(),
@@ -121,6 +128,7 @@ impl Line {
             InstanceChangeKind::AddressReused => ("address_reused", instance.registered_by()),
             InstanceChangeKind::Revoked(by) => ("revoked", by),
         };
+
         Line {
             time: time(change.at_ms),
             cluster: format!("{cluster:016x}"),

@@ -41,8 +41,8 @@ pub(super) enum Added {
     Dropped,
 }
 
-/// By identity and `is_refused`, then by request and host. Not by service: a client could name
-/// thousands of them.
+/// Counts requests by identity and `is_refused`, and then by request and host. The service is not
+/// part of the key, because a client could name thousands of them.
 #[derive(Debug, Default)]
 pub(super) struct RepeatedRequests(HashMap<(String, bool), HashMap<(String, IpAddr), Counted>>);
 
@@ -50,14 +50,16 @@ impl RepeatedRequests {
     /// Adds a request.
     pub(super) fn add(&mut self, request: &ClientRequest, now: Instant) -> Added {
         let client = (request.identity.clone(), request.is_refused);
-        let of_client = self.0.entry(client).or_default();
+        let requests = self.0.entry(client).or_default();
+
         let key = (request.request.clone(), request.address.ip());
-        if let Some(counted) = of_client.get_mut(&key) {
+        if let Some(counted) = requests.get_mut(&key) {
             counted.count += 1;
             counted.last = request.clone();
             return Added::Counted;
         }
-        if of_client.len() >= DIFFERENT_MAX {
+
+        if requests.len() >= DIFFERENT_MAX {
             return Added::Dropped;
         }
         let counted = Counted {
@@ -65,26 +67,28 @@ impl RepeatedRequests {
             count: 0,
             last: request.clone(),
         };
-        of_client.insert(key, counted);
+        requests.insert(key, counted);
         Added::NeedsLine
     }
 
     /// The requests that were counted and need a line now, with their number.
     pub(super) fn due(&mut self, now: Instant) -> Vec<(ClientRequest, u64)> {
         let mut due = Vec::new();
-        self.0.retain(|_, of_client| {
-            of_client.retain(|_, counted| {
+        self.0.retain(|_, requests| {
+            requests.retain(|_, counted| {
                 if now.duration_since(counted.since) < LINE_INTERVAL {
                     return true;
                 }
                 if counted.count == 0 {
                     return false;
                 }
+
                 due.push((counted.last.clone(), counted.count));
-                (counted.since, counted.count) = (now, 0);
+                counted.since = now;
+                counted.count = 0;
                 true
             });
-            !of_client.is_empty()
+            !requests.is_empty()
         });
         due
     }
@@ -109,6 +113,7 @@ impl InstanceLines {
             self.by_identity.clear();
             self.since = Some(now);
         }
+
         if identity.is_empty() {
             return true;
         }

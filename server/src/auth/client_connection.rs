@@ -27,8 +27,8 @@ use crate::auth::tls_settings::TlsSettings;
 /// The use of connections between replicas.
 pub(crate) const REPLICA: &str = "replica";
 
-/// Time in which the clients of a CA leave that is no longer trusted, in seconds. Not all clients
-/// at once.
+/// The period over which clients that must leave their connections are spread, in seconds. So they
+/// do not all connect again at once.
 const LEAVE_WITHIN: u64 = 5;
 
 /// How long a client that still uses an old certificate keeps a connection at most, in seconds: a
@@ -39,13 +39,13 @@ const RECONNECT_MAX: u64 = 3_600;
 /// Maximum number of uses that are kept. A process can register thousands of instances.
 const USES_MAX: usize = 4;
 
-/// Each request has it as an extension.
+/// The client of a connection, and what it has proven. Each request has it as an extension.
 #[derive(Debug)]
 pub struct ClientConnection {
     pub address: SocketAddr,
     /// `None`: it has none, or uses no TLS.
     pub certificate: Option<Certificate>,
-    /// `None`: as `certificate`.
+    /// The chain of `certificate`. It is kept to verify the client again when the CAs change.
     chain: Option<CertificateChain>,
     pub subject: Subject,
     /// Set for a proxy. It finds the roles of its users.
@@ -54,7 +54,7 @@ pub struct ClientConnection {
     pub(crate) is_user: bool,
     /// Its source, if that is one of `--deploying-sources`.
     pub(crate) deploying_source: Option<SourceName>,
-    /// In seconds since 1970, as all times here.
+    /// When the connection was accepted. All times here are in seconds since 1970.
     accepted_at: u64,
     /// When the client must leave the connection. `u64::MAX`: no limit.
     ends_at: AtomicU64,
@@ -116,11 +116,13 @@ impl ClientConnection {
                 None => Subject::Stranger,
             },
         };
-        let ends_at = certificate.as_ref();
-        let ends_at =
-            ends_at.map(|certificate| renewed_by(certificate, credentials::now(), tls.max_grace));
+
+        let ends_at = certificate
+            .as_ref()
+            .map(|certificate| renewed_by(certificate, credentials::now(), tls.max_grace));
         let is_own =
             |source: &&SourceName| subject == Subject::Role(Role::Source(source.as_str().into()));
+
         ClientConnection {
             user_roles: matches!(subject, Subject::Role(Role::Proxy(_)))
                 .then(|| Box::new(tls.roles.clone())),
@@ -135,9 +137,9 @@ impl ClientConnection {
     }
 
     /// The client that sent a request. Each listener adds it.
-    pub fn of(extensions: &http::Extensions) -> Result<Arc<ClientConnection>, Status> {
-        let found = extensions.get::<Arc<ClientConnection>>();
-        found
+    pub fn from_extensions(extensions: &http::Extensions) -> Result<Arc<ClientConnection>, Status> {
+        extensions
+            .get::<Arc<ClientConnection>>()
             .cloned()
             .ok_or_else(|| Status::internal("the client of this connection is not known"))
     }
@@ -234,13 +236,12 @@ impl ClientConnection {
     /// INVALID_ARGUMENT: the identity is too long, or has control characters.
     pub fn proven(&self) -> Result<text::Identity, Status> {
         let identity = self.identity().map_or("", Identity::as_str);
-        let parsed = text::Identity::parse(identity);
-        parsed.map_err(|error| Status::invalid_argument(error.to_string()))
+        text::Identity::parse(identity).map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
     pub fn is_revoked(&self, credentials: &Credentials) -> bool {
-        let identity = self.identity();
-        identity.is_some_and(|identity| credentials.is_revoked(identity))
+        self.identity()
+            .is_some_and(|identity| credentials.is_revoked(identity))
     }
 
     /// When the client must leave the connection. `u64::MAX`: no limit.
@@ -292,50 +293,57 @@ impl ClientConnection {
             Access::Replicate => REPLICA.to_owned(),
             _ => format!("request {request}"),
         });
+
         let is_expired = self.is_expired();
         let is_granted = access == Access::Deploy && self.deploying_source.is_some();
-        if allows(&self.subject, access, is_expired) || is_granted && !is_expired {
+        if allows(&self.subject, access, is_expired) || (is_granted && !is_expired) {
             if matches!(access, Access::Deploy | Access::Backup | Access::Operate) {
                 self.write_request(request, None, false);
             }
             return Ok(());
         }
-        // It may have the right certificate by then.
+
+        // The client may have the right certificate when it connects again.
         if self.subject == Subject::Stranger || access == Access::Replicate {
             self.leave_soon();
         }
+
+        let why = self.why_refused(access, is_expired, is_granted);
+        Err(self.refusal(request, None, format!("{request} ({action}) {why}")))
+    }
+
+    /// The end of the message of a refusal by [`Self::require`]. `is_granted` says that the client
+    /// has the access as one of `--deploying-sources`.
+    fn why_refused(&self, access: Access, is_expired: bool, is_granted: bool) -> String {
         let name = self.name();
-        Err(self.refusal(
-            request,
-            None,
-            match (&self.subject, is_expired) {
-                (Subject::Role(Role::Proxy(_)), _) => format!(
-                    "{request} ({action}) is refused: {name} is a proxy. It may only send HTTP requests with one valid header trimtab-user"
-                ),
-                (_, true) if self.is_user => format!(
-                    "{request} ({action}) is refused for {name}: the certificate of the proxy has expired"
-                ),
-                (Subject::Role(role), true) if is_granted || allows(&self.subject, access, false) => format!(
-                    "{request} ({action}) is refused: the certificate of {name} has expired. To make a new one: {}",
-                    issue_command(role)
-                ),
-                (Subject::Role(Role::Source(source)), _) if access == Access::Deploy => format!(
-                    "{request} ({action}) is refused: {name} has the role source/{source}, and this needs {}. For Argo Rollouts, start the replicas with --deploying-sources {source}",
-                    access.needed_role()
-                ),
-                (Subject::Role(role), _) => format!(
-                    "{request} ({action}) is refused: {name} has the role {role}, and this needs {}. {}",
-                    access.needed_role(),
-                    self.advice()
-                ),
-                (Subject::Stranger, _) => format!(
-                    "{request} ({action}) is refused: {name} has no role here. Start the replicas with a --role-mapping for it"
-                ),
-                _ => format!(
-                    "{request} ({action}) is refused: it needs a client certificate. For a browser: trimtab console"
-                ),
-            },
-        ))
+        let needed = access.needed_role();
+        let only_expiry_refuses =
+            is_expired && (is_granted || allows(&self.subject, access, false));
+
+        match &self.subject {
+            Subject::Role(Role::Proxy(_)) => format!(
+                "is refused: {name} is a proxy. It may only send HTTP requests with one valid header trimtab-user"
+            ),
+            _ if is_expired && self.is_user => {
+                format!("is refused for {name}: the certificate of the proxy has expired")
+            }
+            Subject::Role(role) if only_expiry_refuses => format!(
+                "is refused: the certificate of {name} has expired. To make a new one: {}",
+                issue_command(role)
+            ),
+            Subject::Role(Role::Source(source)) if access == Access::Deploy => format!(
+                "is refused: {name} has the role source/{source}, and this needs {needed}. For Argo Rollouts, start the replicas with --deploying-sources {source}"
+            ),
+            Subject::Role(role) => format!(
+                "is refused: {name} has the role {role}, and this needs {needed}. {}",
+                self.advice()
+            ),
+            Subject::Stranger => format!(
+                "is refused: {name} has no role here. Start the replicas with a --role-mapping for it"
+            ),
+            _ => "is refused: it needs a client certificate. For a browser: trimtab console"
+                .to_owned(),
+        }
     }
 
     /// Checks that an instance acts for its own service.
@@ -438,7 +446,7 @@ impl ClientConnection {
     pub fn require_replica(&self, id: u64) -> Result<(), Status> {
         match self.subject {
             Subject::Role(Role::Replica(Some(own))) if own != id => {
-                // It may have the right certificate by then.
+                // The client may have the right certificate when it connects again.
                 self.leave_soon();
                 let message = format!("{} sends a message as replica {id}", self.name());
                 Err(self.refusal("Peer", None, message))
@@ -490,12 +498,13 @@ impl ClientConnection {
 }
 
 /// When a new connection ends, in seconds since 1970. Then the client connects again, and uses its
-/// new certificate if it has one. Not all clients at once.
+/// new certificate if it has one. The time is random, so that not all clients connect at once.
 fn renewed_by(certificate: &Certificate, now: u64, max_grace: Duration) -> u64 {
     let due = certificate.renewal_due();
     if now < due {
         return rand::random_range(due..=due + (certificate.not_after - due) / 4);
     }
+
     let most = (certificate.lifetime() / 100).clamp(RECONNECT_MIN, RECONNECT_MAX);
     let ends_at = now + rand::random_range(most / 2..=most);
     certificate.grace_ends(max_grace).min(ends_at)

@@ -97,6 +97,7 @@ impl OpenConnections {
         if client.subject != Subject::PlainText || !is_listed {
             return;
         }
+
         let now = credentials::now();
         let mut past = self.past();
         past.insert((client.address.ip(), uses), now);
@@ -119,15 +120,14 @@ impl OpenConnections {
     pub fn end_old(&self, now: u64) {
         self.past()
             .retain(|_, at| now.saturating_sub(*at) < PAST_FOR);
-        self.lock().retain(
-            |_, connection| match now.checked_sub(connection.client.ends_at()) {
-                None => true,
-                Some(passed) => {
-                    connection.client.leaving.cancel();
-                    passed < REQUESTS_END_WITHIN
-                }
-            },
-        );
+
+        self.lock().retain(|_, connection| {
+            let Some(overdue) = now.checked_sub(connection.client.ends_at()) else {
+                return true;
+            };
+            connection.client.leaving.cancel();
+            overdue < REQUESTS_END_WITHIN
+        });
     }
 
     fn past(&self) -> MutexGuard<'_, HashMap<PastClient, u64>> {

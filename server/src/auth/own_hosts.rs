@@ -39,23 +39,26 @@ pub(crate) enum OwnHosts {
 
 impl OwnHosts {
     /// Resolves the host names of `addresses`, if the client needs a proof.
-    pub(crate) async fn of(client: &ClientConnection, addresses: &[&Address]) -> OwnHosts {
+    pub(crate) async fn for_client(client: &ClientConnection, addresses: &[&Address]) -> OwnHosts {
         match client.subject {
             Subject::Role(Role::Service(_)) => {}
             Subject::EurekaPlainText => return OwnHosts::None,
             _ => return OwnHosts::All,
         }
+
         let ip = client.address.ip().to_canonical();
-        let named = addresses
+        let names: BTreeSet<String> = addresses
             .iter()
-            .filter(|address| address.numeric().is_none());
-        let names: BTreeSet<String> = named.map(|address| host(address).to_owned()).collect();
+            .filter(|address| address.numeric().is_none())
+            .map(|address| host(address).to_owned())
+            .collect();
+
         let lookups = names.into_iter().take(NAMES_MAX).map(|name| async move {
             let found = timeout(LOOKUP_TIMEOUT, resolve(name.clone())).await;
             found.ok()??.contains(&ip).then_some(name)
         });
-        let own = join_all(lookups).await;
-        OwnHosts::Only(ip, own.into_iter().flatten().collect())
+        let matching = join_all(lookups).await;
+        OwnHosts::Only(ip, matching.into_iter().flatten().collect())
     }
 
     pub(crate) fn contains(&self, address: &Address) -> bool {

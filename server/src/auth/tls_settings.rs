@@ -49,6 +49,7 @@ impl Dialer {
         let Some(tls) = &self.0 else {
             return endpoint.connect_lazy();
         };
+
         let expected = Expected::Replica {
             roles: tls.roles.clone(),
             id: (id != 0).then_some(id),

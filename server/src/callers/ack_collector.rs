@@ -56,13 +56,19 @@ impl AckCollector {
         self.collect_when(services, 0).await
     }
 
-    /// The same, after each replica has waited as in [`AckCollector::confirmed`].
+    /// Collects the acks after each replica has waited as in [`AckCollector::confirmed`].
     pub async fn collect_when(&self, services: &[ServiceName], revision: u64) -> ClusterAcks {
         let answers = self.ask_others(services, revision, Vec::new());
         let ((), answers) = join(self.confirmed(services, revision), answers).await;
         let own = self.own_acks(services).await;
-        let all = answers.iter().flat_map(|(_, answer)| answer).chain([&own]);
-        let is_long = all.map(|answer| answer.acks.len()).sum::<usize>() >= LONG_LIST;
+
+        let ack_count: usize = answers
+            .iter()
+            .flat_map(|(_, answer)| answer)
+            .chain([&own])
+            .map(|answer| answer.acks.len())
+            .sum();
+        let is_long = ack_count >= LONG_LIST;
         long_work::run(is_long, || self.merge(own, answers))
     }
 
@@ -84,8 +90,10 @@ impl AckCollector {
             when_confirmed,
             route_revisions,
         };
+
         let mut removed = self.poller.running_peers();
         let mut answers = self.peers.ask_all(ASK_TIMEOUT, &request).await;
+
         // A removed replica is not asked, and only the next poll records its callers as lost.
         removed.retain(|replica| answers.iter().all(|(asked, _)| asked != replica));
         answers.extend(removed.into_iter().map(|replica| (replica, None)));
@@ -94,7 +102,7 @@ impl AckCollector {
 
     fn merge(&self, own: AcksResponse, answers: Vec<(u64, Option<AcksResponse>)>) -> ClusterAcks {
         let mut cluster = ClusterAcks::default();
-        cluster.add_answer(self.peers.own().id, own);
+        cluster.add_answer(self.peers.local().id, own);
         for (replica, answer) in answers {
             match answer {
                 Some(answer) => cluster.add_answer(replica, answer),
@@ -107,20 +115,28 @@ impl AckCollector {
     /// The acks and calls in flight at this replica.
     pub async fn own_acks(&self, services: &[ServiceName]) -> AcksResponse {
         let list = || {
-            let (now, replica) = (self.started.elapsed(), self.peers.own().id);
-            let acks = services.iter();
-            let acks = acks.flat_map(|service| self.callers.confirmations(now, service));
-            let in_flight = services.iter();
-            let in_flight = in_flight.flat_map(|service| self.callers.in_flight(now, service));
-            // First, so that a caller that returns meanwhile is absent. It must not count as
-            // returned without its ack.
+            let now = self.started.elapsed();
+            let replica = self.peers.local().id;
+
+            // The losses are read first, so that a caller that returns meanwhile is absent. It must
+            // not count as returned without its ack.
             let response = self.own_losses(services);
+            let acks = services
+                .iter()
+                .flat_map(|service| self.callers.confirmations(now, service))
+                .map(|ack| CallerAck { replica, ..ack })
+                .collect();
+            let in_flight = services
+                .iter()
+                .flat_map(|service| self.callers.in_flight(now, service))
+                .collect();
             AcksResponse {
-                acks: acks.map(|ack| CallerAck { replica, ..ack }).collect(),
-                in_flight: in_flight.collect(),
+                acks,
+                in_flight,
                 ..response
             }
         };
+
         if services.len() * self.callers.count() < LONG_LIST {
             return list();
         }
@@ -151,15 +167,15 @@ impl AckCollector {
 
     /// The part of an answer that shows whether callers are missing.
     fn own_losses(&self, services: &[ServiceName]) -> AcksResponse {
-        let of_services = |loss: Loss| Loss {
-            expected: loss.expected.of(services),
+        let narrow = |loss: Loss| Loss {
+            expected: loss.expected.for_services(services),
             ..loss
         };
-        let losses = self.poller.losses().into_iter().map(of_services);
+        let losses = self.poller.losses().into_iter().map(narrow);
         let (_, connected) = self.callers.counts();
         AcksResponse {
             losses: losses.map(|loss| (&loss).into()).collect(),
-            connected: connected.of(services).to_messages(),
+            connected: connected.for_services(services).to_messages(),
             members: self.peers.ids(),
             ..AcksResponse::default()
         }
@@ -178,6 +194,7 @@ impl AckCollector {
                 }
             }
         };
+
         let acks_take = 2 * ack_after(self.callers.count());
         let _ = timeout(WAIT_FOR_ACKS + acks_take, confirmed).await;
     }

@@ -27,16 +27,20 @@ const SAVE_PART: u32 = 10;
 /// Writes the numbers of callers to the data directory when they change. They are read after a
 /// restart.
 pub(super) async fn keep_current(callers: Arc<Callers>, data_dir: PathBuf) {
+    let stop = &callers.cluster.stop;
+
     // A data directory with this file and without a log counts as damaged.
     let mut status = callers.cluster.raft.status();
     let caught_up = async { status.wait_for(|status| status.caught_up).await.is_ok() };
-    if callers.cluster.stop.run_until_cancelled(caught_up).await != Some(true) {
+    if stop.run_until_cancelled(caught_up).await != Some(true) {
         return;
     }
+
     let mut written = None;
     loop {
         let began = Instant::now();
-        let (poller, directory) = (Arc::clone(&callers.poller), data_dir.clone());
+        let poller = Arc::clone(&callers.poller);
+        let directory = data_dir.clone();
         let save = move || {
             let losses = poller.to_keep();
             if written.as_ref() != Some(&losses) {
@@ -44,16 +48,11 @@ pub(super) async fn keep_current(callers: Arc<Callers>, data_dir: PathBuf) {
             }
             losses
         };
-        // Not cancelled: the last numbers are written when this task has ended.
+        // The write is not cancelled, so it is complete when this task has ended.
         written = spawn_blocking(save).await.ok();
+
         let pause = sleep(SAVE_INTERVAL.max(began.elapsed() * SAVE_PART));
-        if callers
-            .cluster
-            .stop
-            .run_until_cancelled(pause)
-            .await
-            .is_none()
-        {
+        if stop.run_until_cancelled(pause).await.is_none() {
             return;
         }
     }
@@ -79,6 +78,7 @@ pub fn write(directory: &Path, losses: &[Loss]) {
     let payload = CallersFile { losses }.encode_to_vec();
     let mut bytes = trimtab_proto::checksum(&payload).to_le_bytes().to_vec();
     bytes.extend(payload);
+
     if let Err(error) = replace_file(&directory.join(CALLERS_FILE), &bytes) {
         warn!(%error, "cannot save the numbers of callers");
     }

@@ -17,20 +17,26 @@ use crate::callers::wait_after_loss::{Cause, Loss, Returned};
 /// The callers of some services, over all replicas.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterAcks {
-    /// By service and [`process_key`]. Without an id there is no name either.
+    /// The acks by service and [`process_key`]. An ack without a caller id has no name either.
     acks: BTreeMap<String, BTreeMap<u64, CallerAck>>,
-    /// Instead of `acks`, if only numbers were requested. A caller that has just moved counts
-    /// twice.
+    /// Replaces `acks` if only numbers were requested. A caller that has just moved counts twice.
     counts: BTreeMap<String, CallerCount>,
-    /// By service, group and the id of the caller.
+    /// The calls in flight by service, group and the id of the caller.
     in_flight: BTreeMap<String, BTreeMap<(String, String), CallsInFlight>>,
     pub(super) connected: CallerCounts,
-    /// By replica, cause, and whether it is an outage.
-    losses: BTreeMap<(u64, Cause, bool), Loss>,
+    losses: BTreeMap<LossKey, Loss>,
     answered: BTreeSet<u64>,
     unreachable: BTreeSet<u64>,
     /// Members that any replica knows.
     members: BTreeSet<u64>,
+}
+
+/// Reports with the same key are about the same loss.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct LossKey {
+    replica: u64,
+    cause: Cause,
+    is_outage: bool,
 }
 
 /// Whether the callers of some services use a revision.
@@ -56,12 +62,14 @@ impl ClusterAcks {
     pub fn add_answer(&mut self, replica: u64, answer: AcksResponse) {
         self.answered.insert(replica);
         self.members.extend(answer.members);
+
         for ack in answer.acks {
             self.add_ack(ack);
         }
         for in_flight in answer.in_flight {
             self.add_in_flight(in_flight);
         }
+
         for count in answer.counts {
             let sum = self.counts.entry(count.service).or_default();
             sum.callers += count.callers as usize;
@@ -71,6 +79,7 @@ impl ClusterAcks {
                 sum.add_behind(confirms_within_seconds, lowest);
             }
         }
+
         self.connected
             .add(&CallerCounts::from_messages(answer.connected));
         for loss in answer.losses {
@@ -89,7 +98,11 @@ impl ClusterAcks {
 
     /// If several replicas report a loss, the latest time and the highest counts apply.
     pub(super) fn add_loss(&mut self, loss: Loss) {
-        let key = (loss.replica, loss.cause, loss.is_outage);
+        let key = LossKey {
+            replica: loss.replica,
+            cause: loss.cause,
+            is_outage: loss.is_outage,
+        };
         let known = self.losses.entry(key).or_insert_with(|| loss.clone());
         known.age = known.age.min(loss.age);
         known.expected.raise_to(&loss.expected);
@@ -135,10 +148,14 @@ impl ClusterAcks {
     /// Names of callers with calls in flight to a group, and their numbers of calls, the highest
     /// first.
     pub fn in_flight(&self, service: &ServiceName, group: &GroupName) -> Vec<(&str, u64)> {
-        let callers = self.in_flight.get(service.as_str()).into_iter();
-        let callers = callers.flat_map(BTreeMap::values);
-        let callers = callers.filter(|caller| caller.group == group.as_str());
-        // Load reports usually have the long calls too.
+        let callers = self
+            .in_flight
+            .get(service.as_str())
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .filter(|caller| caller.group == group.as_str());
+
+        // Load reports usually have the long calls too, so those count only without a report.
         let is_alone = callers.clone().count() == 1;
         let mut callers: Vec<(&str, u64)> = callers
             .filter(|caller| is_alone || caller.caller_id != LONG_CALLS_ID)
@@ -162,11 +179,14 @@ impl ClusterAcks {
 
     pub fn acks_by(&self, returned: Returned, services: &[ServiceName], revision: u64) -> Acks {
         let callers = || services.iter().flat_map(|service| self.callers_of(service));
-        let laggards = callers().filter(|caller| caller.revision < revision);
-        let mut laggards: Vec<CallerAck> = laggards.cloned().collect();
+        let mut laggards: Vec<CallerAck> = callers()
+            .filter(|caller| caller.revision < revision)
+            .cloned()
+            .collect();
         laggards.sort_by_cached_key(|ack| (ack.caller_id.is_empty(), ack.caller_id.clone()));
 
-        let (mut absent, mut reasons_to_wait) = (CallerCounts::default(), Vec::new());
+        let mut absent = CallerCounts::default();
+        let mut reasons_to_wait = Vec::new();
         let mut written_off = self.unreachable.clone();
         let delays = laggards
             .iter()
@@ -185,12 +205,14 @@ impl ClusterAcks {
             }
         }
         reasons_to_wait.dedup();
+
         let not_asked = self.members.difference(&self.answered);
         for replica in not_asked.filter(|replica| !self.unreachable.contains(replica)) {
             reasons_to_wait.push(format!(
                 "replica {replica} was just added: its callers are not counted yet"
             ));
         }
+
         let absent = absent.iter().map(|(_, _, count)| count);
         Acks {
             callers: callers().count(),

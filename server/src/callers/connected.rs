@@ -1,5 +1,6 @@
 //! The callers that are connected to this replica, and the revisions that they acknowledged.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
+use tracing::trace;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::{GroupName, PartOf, ServiceName};
 use trimtab_tls::Identity;
@@ -77,8 +79,8 @@ struct Table {
     reporters: HashMap<ConnectionId, Caller>,
     /// Callers whose streams broke.
     broken: HashMap<ConnectionId, Caller>,
-    /// When they broke, the earliest first, with the identity of their client.
-    broke_at: VecDeque<(Duration, ConnectionId, Option<Identity>)>,
+    /// The streams of the callers in `broken`, in the order in which they broke.
+    broken_streams: VecDeque<BrokenStream>,
     /// None of them is forgotten before this time.
     keeps_broken_until: Duration,
     /// The sum of [`Caller::entries`] in `broken`, by identity.
@@ -95,6 +97,14 @@ struct Table {
     refusals: u64,
 }
 
+#[derive(Debug)]
+struct BrokenStream {
+    broke_at: Duration,
+    connection: ConnectionId,
+    /// The identity of its client.
+    identity: Option<Identity>,
+}
+
 impl Table {
     fn next_connection(&mut self) -> ConnectionId {
         let connection = ConnectionId(self.next_connection);
@@ -104,15 +114,20 @@ impl Table {
 
     /// A caller whose stream is open, or broke a moment ago.
     fn caller(&self, connection: ConnectionId) -> Option<&Caller> {
-        let all = [&self.callers, &self.reporters, &self.broken];
-        all.into_iter().find_map(|some| some.get(&connection))
+        [&self.callers, &self.reporters, &self.broken]
+            .into_iter()
+            .find_map(|callers| callers.get(&connection))
     }
 
     fn forget_broken(&mut self, now: Duration) {
-        while let Some((since, ..)) = self.broke_at.front()
-            && now.saturating_sub(*since) >= BACK_WITHIN
+        while let Some(oldest) = self.broken_streams.front()
+            && now.saturating_sub(oldest.broke_at) >= BACK_WITHIN
             && now >= self.keeps_broken_until
-            && let Some((_, connection, identity)) = self.broke_at.pop_front()
+            && let Some(BrokenStream {
+                connection,
+                identity,
+                ..
+            }) = self.broken_streams.pop_front()
         {
             if let Some(caller) = self.broken.remove(&connection) {
                 let entries = self.broken_entries.remove(&identity).unwrap_or_default();
@@ -151,7 +166,8 @@ impl Table {
 #[derive(Debug)]
 struct Caller {
     id: String,
-    /// As in `trimtab.v1.Hello`. Only streams with the same id and secret belong to one process.
+    /// The secret of `trimtab.v1.Hello`. Only streams with the same id and secret belong to one
+    /// process.
     secret: u64,
     name: String,
     kind: CallerKind,
@@ -179,6 +195,32 @@ impl Caller {
 
     fn entries(&self) -> usize {
         self.confirmed.len() + self.in_flight.len()
+    }
+
+    fn unnamed_ack(&self, service: &ServiceName, revision: u64) -> CallerAck {
+        CallerAck {
+            kind: self.kind.name.clone(),
+            profile: self.kind.profile,
+            service: service.to_string(),
+            revision,
+            ..CallerAck::default()
+        }
+    }
+
+    fn named_ack(&self, service: &ServiceName, revision: u64) -> CallerAck {
+        CallerAck {
+            caller_id: self.id.clone(),
+            secret: self.secret,
+            name: self.name.clone(),
+            zone: self.zone.to_string(),
+            part_of: self
+                .part_of
+                .as_ref()
+                .map(PartOf::to_string)
+                .unwrap_or_default(),
+            refusal: self.refusals.get(service).cloned().unwrap_or_default(),
+            ..self.unnamed_ack(service, revision)
+        }
     }
 }
 
@@ -248,10 +290,11 @@ impl ConnectedCallers {
     pub fn count_of(&self, now: Duration, service: &ServiceName, revision: u64) -> CallerCount {
         let mut table = self.lock();
         table.forget_broken(now);
+
         let mut count = table.acked.count(service, revision);
         let behind = table
             .acked
-            .of(service)
+            .callers(service)
             .take_while(|(acked, _)| *acked < revision);
         for (acked, connection) in behind {
             // A caller whose stream broke may have confirmed the revision at another replica.
@@ -260,6 +303,7 @@ impl ConnectedCallers {
                 count.add_behind(profile.confirms_within_seconds, acked);
             }
         }
+
         let rejecting = table
             .have_rejected
             .iter()
@@ -286,20 +330,27 @@ impl ConnectedCallers {
     pub fn broke(&self, now: Duration, connection: ConnectionId, identity: Option<&Identity>) {
         let mut table = self.lock();
         table.forget_broken(now);
-        let caller = table.close(connection);
-        let caller = caller.or_else(|| table.reporters.remove(&connection));
+
+        let caller = table
+            .close(connection)
+            .or_else(|| table.reporters.remove(&connection));
         let identity = identity.cloned();
         let entries = table
             .broken_entries
             .get(&identity)
             .copied()
             .unwrap_or_default();
+
         match caller.filter(|caller| caller.entries() > 0) {
             Some(caller) if entries < BROKEN_MAX => {
                 let entries = entries + caller.entries();
                 table.broken_entries.insert(identity.clone(), entries);
                 table.broken.insert(connection, caller);
-                table.broke_at.push_back((now, connection, identity));
+                table.broken_streams.push_back(BrokenStream {
+                    broke_at: now,
+                    connection,
+                    identity,
+                });
             }
             Some(forgotten) => table.forget(connection, &forgotten),
             None => {}
@@ -329,18 +380,15 @@ impl ConnectedCallers {
 
     pub fn subscribe(&self, connection: ConnectionId, service: ServiceName) {
         let table = &mut *self.lock();
-        if let Some(caller) = table.callers.get_mut(&connection) {
-            caller
-                .confirmed
-                .entry(service)
-                .or_insert_with_key(|service| {
-                    table
-                        .counts
-                        .update(service, &caller.kind.origin, |count| count + 1);
-                    table.counts_version += 1;
-                    table.acked.add(service, connection, 0);
-                    0
-                });
+        if let Some(caller) = table.callers.get_mut(&connection)
+            && let Entry::Vacant(entry) = caller.confirmed.entry(service)
+        {
+            table
+                .counts
+                .update(entry.key(), &caller.kind.origin, |count| count + 1);
+            table.counts_version += 1;
+            table.acked.add(entry.key(), connection, 0);
+            entry.insert(0);
         }
         self.notify();
     }
@@ -353,6 +401,7 @@ impl ConnectedCallers {
             caller.refusals.remove(service);
             sparse_map::shrink(&mut caller.refusals);
             sparse_map::shrink(&mut caller.confirmed);
+
             table.counts.update(service, &caller.kind.origin, |count| {
                 count.saturating_sub(1)
             });
@@ -374,7 +423,15 @@ impl ConnectedCallers {
             if !caller.refusals.is_empty() {
                 caller.refusals.remove(service);
             }
-            // Notify only when the lowest acknowledged revision of the service changed.
+            trace!(
+                %service,
+                revision,
+                caller = caller.id.as_str(),
+                name = caller.name.as_str(),
+                "ack received"
+            );
+
+            // A wait can end only when the lowest acknowledged revision of the service changes.
             if table.acked.advance(service, connection, before, revision) {
                 self.notify();
             }
@@ -409,45 +466,35 @@ impl ConnectedCallers {
         let polling = self.polling_acks(service);
         let mut table = self.lock();
         table.forget_broken(now);
+
         let mut newest: HashMap<u64, (u64, &Caller)> = HashMap::new();
-        // A later one has a higher revision.
-        for (revision, connection) in table.acked.of(service) {
+        // The revisions come in ascending order, so the newest ack of each process stays.
+        for (revision, connection) in table.acked.callers(service) {
             if let Some(caller) = table.caller(connection) {
                 newest.insert(process_key(&caller.id, caller.secret), (revision, caller));
             }
         }
+
         let mut newest: Vec<(u64, (u64, &Caller))> = newest.into_iter().collect();
         if newest.len() > NAMED_MAX {
             newest.select_nth_unstable_by_key(NAMED_MAX, |(_, (revision, _))| *revision);
         }
-        let acks = newest.into_iter().enumerate();
-        let acks = acks.map(|(index, (key, (revision, caller)))| {
-            let ack = CallerAck {
-                kind: caller.kind.name.clone(),
-                profile: caller.kind.profile,
-                service: service.to_string(),
-                revision,
-                ..CallerAck::default()
-            };
-            if index < NAMED_MAX {
-                CallerAck {
-                    caller_id: caller.id.clone(),
-                    secret: caller.secret,
-                    name: caller.name.clone(),
-                    zone: caller.zone.to_string(),
-                    part_of: caller
-                        .part_of
-                        .as_ref()
-                        .map(PartOf::to_string)
-                        .unwrap_or_default(),
-                    refusal: caller.refusals.get(service).cloned().unwrap_or_default(),
-                    ..ack
+
+        newest
+            .into_iter()
+            .enumerate()
+            .map(|(index, (key, (revision, caller)))| {
+                if index < NAMED_MAX {
+                    caller.named_ack(service, revision)
+                } else {
+                    CallerAck {
+                        secret: key,
+                        ..caller.unnamed_ack(service, revision)
+                    }
                 }
-            } else {
-                CallerAck { secret: key, ..ack }
-            }
-        });
-        acks.chain(polling).collect()
+            })
+            .chain(polling)
+            .collect()
     }
 
     pub fn caller_stats(&self) -> CallerStats {

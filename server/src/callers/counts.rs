@@ -53,10 +53,10 @@ impl CallerCounts {
     }
 
     /// The counts of some services.
-    pub fn of(&self, services: &[ServiceName]) -> CallerCounts {
+    pub fn for_services(&self, services: &[ServiceName]) -> CallerCounts {
         let entries = services.iter().flat_map(|service| {
             let from = self.0.range((service.clone(), Origin::default())..);
-            from.take_while(move |((of, _), _)| of == service)
+            from.take_while(move |((name, _), _)| name == service)
         });
         CallerCounts(entries.map(|(key, count)| (key.clone(), *count)).collect())
     }
@@ -77,6 +77,7 @@ impl CallerCounts {
             let services = origins.entry(origin).or_default();
             services.insert(service.to_string(), count);
         }
+
         let message = |(origin, services): (&Origin, _)| {
             let (reconnects, name, within_seconds) = match origin {
                 Origin::AtOnce => (Reconnects::AtOnce, "", 0),

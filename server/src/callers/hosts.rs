@@ -23,19 +23,19 @@ pub(crate) struct Hosts(HashMap<IpAddr, Option<PartOf>>);
 pub(crate) struct HostsCache(Mutex<Option<(Instant, Arc<Hosts>)>>);
 
 impl Hosts {
-    fn of(registry: &Registry) -> Hosts {
+    fn new(registry: &Registry) -> Hosts {
         let mut hosts = HashMap::new();
         for service in registry.services() {
             for instance in service.instances() {
                 let Ok(address) = instance.address().as_str().parse::<SocketAddr>() else {
                     continue;
                 };
-                let own = Some(PartOf {
+                let release = Some(PartOf {
                     service: service.name().clone(),
                     group: Some(instance.group().clone()),
                 });
-                let known = hosts.entry(address.ip()).or_insert_with(|| own.clone());
-                if *known != own {
+                let known = hosts.entry(address.ip()).or_insert_with(|| release.clone());
+                if *known != release {
                     *known = None;
                 }
             }
@@ -51,14 +51,14 @@ impl Hosts {
 
 impl HostsCache {
     pub(crate) fn get(&self, registry: impl FnOnce() -> Registry) -> Arc<Hosts> {
-        let (mut cached, now) = (self.0.lock(), Instant::now());
+        let mut cached = self.0.lock();
+        let now = Instant::now();
         cached.take_if(|(valid_until, _)| *valid_until <= now);
+
         let (_, hosts) = cached.get_or_insert_with(|| {
-            let hosts = Arc::new(Hosts::of(&registry()));
-            (
-                now + REBUILD_AFTER.max(now.elapsed() * REBUILD_AFTER_BUILDS),
-                hosts,
-            )
+            let hosts = Arc::new(Hosts::new(&registry()));
+            let valid_for = REBUILD_AFTER.max(now.elapsed() * REBUILD_AFTER_BUILDS);
+            (now + valid_for, hosts)
         });
         Arc::clone(hosts)
     }

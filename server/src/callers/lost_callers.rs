@@ -20,7 +20,7 @@ pub enum Answer {
 /// The callers of all replicas, and the recent losses. A clone costs little.
 #[derive(Clone, Debug)]
 pub struct LostCallers {
-    own: u64,
+    own_id: u64,
     /// The run and the callers of each replica that answered the last poll, also of this one.
     running: BTreeMap<u64, (u64, CallerCounts)>,
     /// The members that did not answer.
@@ -57,10 +57,10 @@ impl Expected {
 }
 
 impl LostCallers {
-    /// The state of the new replica `own`.
-    pub fn new(own: u64) -> LostCallers {
+    /// The state of the new replica `own_id`.
+    pub fn new(own_id: u64) -> LostCallers {
         LostCallers {
-            own,
+            own_id,
             running: BTreeMap::new(),
             outages: BTreeMap::new(),
             losses: BTreeMap::new(),
@@ -68,14 +68,15 @@ impl LostCallers {
     }
 
     /// The state after a restart. `kept` is from [`LostCallers::to_keep`]. Its times begin again.
-    pub fn after_restart(own: u64, kept: Vec<Loss>) -> LostCallers {
-        let mut lost = LostCallers::new(own);
+    pub fn after_restart(own_id: u64, kept: Vec<Loss>) -> LostCallers {
+        let mut lost = LostCallers::new(own_id);
         lost.record(
             Duration::ZERO,
-            own,
+            own_id,
             Cause::Stopped,
             &CallerCounts::default(),
         );
+
         for loss in kept {
             if loss.is_outage {
                 let outage = Outage {
@@ -108,6 +109,30 @@ impl LostCallers {
         self.forget_old(now);
         self.count_shed(now);
         self.find_outages(now, &answers);
+        self.update_outages(now, &answers, quorum);
+
+        if quorum.is_empty() {
+            for expected in self.losses.values_mut() {
+                expected.since = now;
+            }
+        }
+
+        let running = answers
+            .into_iter()
+            .filter_map(|(replica, answer)| match answer {
+                Answer::Running { run, counts } => Some((replica, (run, counts))),
+                Answer::Stopped | Answer::Silent => None,
+            });
+        self.running = running.collect();
+    }
+
+    /// Ends the outages of replicas that answer again or were removed, and updates the others.
+    fn update_outages(
+        &mut self,
+        now: Duration,
+        answers: &BTreeMap<u64, Answer>,
+        quorum: &BTreeSet<u64>,
+    ) {
         for (replica, mut outage) in std::mem::take(&mut self.outages) {
             match answers.get(&replica) {
                 // The same process knows its callers itself.
@@ -115,7 +140,7 @@ impl LostCallers {
                 Some(Answer::Running { .. }) => {
                     self.record(now, replica, Cause::Stopped, &outage.expected.counts);
                 }
-                // It was removed.
+                // The replica was removed from the cluster.
                 None => {
                     let Expected { since, counts } = outage.expected;
                     self.record(since, replica, outage.cause, &counts);
@@ -133,18 +158,6 @@ impl LostCallers {
                 }
             }
         }
-        if quorum.is_empty() {
-            for expected in self.losses.values_mut() {
-                expected.since = now;
-            }
-        }
-        let running = answers
-            .into_iter()
-            .filter_map(|(replica, answer)| match answer {
-                Answer::Running { run, counts } => Some((replica, (run, counts))),
-                Answer::Stopped | Answer::Silent => None,
-            });
-        self.running = running.collect();
     }
 
     /// Begins an outage for each replica whose last run does not answer.
@@ -153,13 +166,14 @@ impl LostCallers {
         for replica in replicas {
             let before = self.running.get(&replica);
             let run = before.map(|(run, _)| *run);
-            let is_well = matches!(
+            let is_same_run = matches!(
                 answers.get(&replica),
                 Some(Answer::Running { run: new, .. }) if run.is_none_or(|old| old == *new)
             );
-            if is_well || self.outages.contains_key(&replica) {
+            if is_same_run || self.outages.contains_key(&replica) {
                 continue;
             }
+
             let counts = before.map(|(_, counts)| self.in_cluster(replica, counts));
             let outage = Outage {
                 run,
@@ -181,6 +195,7 @@ impl LostCallers {
     fn forget_old(&mut self, now: Duration) {
         self.losses
             .retain(|(replica, cause), expected| !expected.loss(now, *replica, *cause).is_over());
+
         for (replica, outage) in &mut self.outages {
             if outage.expected.loss(now, *replica, outage.cause).is_over() {
                 outage.expected.counts = CallerCounts::default();
@@ -192,10 +207,14 @@ impl LostCallers {
     /// matter how often a caller is refused, or where it succeeds.
     fn count_shed(&mut self, now: Duration) {
         for cause in [Cause::Shed, Cause::ShedXds] {
-            let since = self.losses.get(&(self.own, cause)).map(|shed| shed.since);
+            let since = self
+                .losses
+                .get(&(self.own_id, cause))
+                .map(|shed| shed.since);
             let Some(since) = since.filter(|since| now < *since + CLIENTS_RETURN_WITHIN) else {
                 continue;
             };
+
             let mut most = CallerCounts::default();
             for (_, counts) in self.running.values() {
                 most.add(counts);
@@ -203,13 +222,18 @@ impl LostCallers {
             for loss in self.losses(now) {
                 most.raise_to(&loss.expected);
             }
-            self.record(since, self.own, cause, &most);
+            self.record(since, self.own_id, cause, &most);
         }
     }
 
     /// This replica, with these `counts`, ends the streams of callers, or has refused some.
     pub fn record_own(&mut self, now: Duration, cause: Cause, counts: &CallerCounts) {
-        self.record(now, self.own, cause, &self.in_cluster(self.own, counts));
+        self.record(
+            now,
+            self.own_id,
+            cause,
+            &self.in_cluster(self.own_id, counts),
+        );
     }
 
     fn record(&mut self, since: Duration, replica: u64, cause: Cause, counts: &CallerCounts) {
@@ -234,7 +258,7 @@ impl LostCallers {
     /// The other replicas that answered the last poll.
     pub fn running_peers(&self) -> Vec<u64> {
         let running = self.running.keys().copied();
-        running.filter(|replica| *replica != self.own).collect()
+        running.filter(|replica| *replica != self.own_id).collect()
     }
 
     /// The losses that are not over.
@@ -243,9 +267,10 @@ impl LostCallers {
             .outages
             .keys()
             .map(|replica| self.outage(now, *replica));
-        let others = self.losses.iter();
-        let others =
-            others.map(|((replica, cause), expected)| expected.loss(now, *replica, *cause));
+        let others = self
+            .losses
+            .iter()
+            .map(|((replica, cause), expected)| expected.loss(now, *replica, *cause));
         outages
             .chain(others)
             .filter(|loss| !loss.is_over())

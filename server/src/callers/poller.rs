@@ -53,17 +53,21 @@ impl Poller {
 
     /// Runs until it is cancelled. After a restore, callers cannot connect before `settles_at`.
     pub async fn run(self: Arc<Poller>, settles_at: Option<Instant>) {
-        let (mut ticks, mut parsed) = (ticks(HEARTBEAT_INTERVAL), ParsedCounts::new());
+        let mut ticks = ticks(HEARTBEAT_INTERVAL);
+        let mut parsed = ParsedCounts::new();
         let mut table = self.peers.table();
         loop {
             ticks.tick().await;
+
             // A caller of a replica that dies can be here a moment later. It would count twice
             // beside an older answer of that replica, so all answers must be newer than these
             // counts.
-            let (counted_at, (_, counts)) = (Instant::now(), self.callers.counts());
+            let counted_at = Instant::now();
+            let (_, counts) = self.callers.counts();
             let is_old =
                 |peer: &PeerState| peer.reach == Reach::Answered && peer.answered_at < counted_at;
             drop(table.wait_for(|table| !table.values().any(is_old)).await);
+
             let Some((answers, mut quorum)) = self.answers(counts, &mut parsed) else {
                 continue;
             };
@@ -81,17 +85,21 @@ impl Poller {
         counts: CallerCounts,
         parsed: &mut ParsedCounts,
     ) -> Option<(BTreeMap<u64, Answer>, BTreeSet<u64>)> {
-        let (table, others) = (self.peers.table().borrow().clone(), self.peers.ids());
+        let table = self.peers.table().borrow().clone();
+        let others = self.peers.ids();
         parsed.retain(|id, _| others.contains(id));
+
         let run = self.run;
-        let mut answers = BTreeMap::from([(self.peers.own().id, Answer::Running { run, counts })]);
-        let mut quorum = BTreeSet::from_iter(self.quorum());
+        let mut answers =
+            BTreeMap::from([(self.peers.local().id, Answer::Running { run, counts })]);
+        let mut quorum: BTreeSet<u64> = self.quorum().into_iter().collect();
         for id in others {
             let peer = table.get(&id)?;
             let last = &peer.last;
             if peer.reach == Reach::Answered {
                 quorum.extend(&last.quorum);
             }
+
             let answer = match peer.reach {
                 Reach::Silent => Answer::Silent,
                 Reach::Ended => Answer::Stopped,
@@ -175,7 +183,7 @@ impl Poller {
 
     /// The losses to store for the time after a restart.
     pub fn to_keep(&self) -> Vec<Loss> {
-        // A copy, so that the lock is free while many counts are added.
+        // This works on a copy, so that the lock is free while many counts are added.
         let lost = self.lost().clone();
         lost.to_keep(self.now(), &self.callers.counts().1)
     }

@@ -52,12 +52,14 @@ impl ServerState {
                 },
                 Some(Ok(())) = async { Some(revoked.as_mut()?.changed().await) } => {}
             }
-            let now = health.borrow_and_update().is_cut_off();
-            if self.is_cut_off.swap(now, Ordering::AcqRel) != now {
+
+            let is_cut_off = health.borrow_and_update().is_cut_off();
+            if self.is_cut_off.swap(is_cut_off, Ordering::AcqRel) != is_cut_off {
                 on_change();
             }
             self.notify_all();
         }
+
         self.is_stopping.store(true, Ordering::Release);
         self.notify_all();
     }

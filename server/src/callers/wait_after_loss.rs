@@ -123,6 +123,7 @@ impl Loss {
             && !self.is_over();
         let waits_for_xds = may_stand_in || absent.has_callers_with_backoff();
         let waits_for_poll = !self.next_poll_within().is_zero();
+
         let left = if waits_for_xds {
             self.counted_for()
         } else if waits_for_poll {
@@ -133,6 +134,7 @@ impl Loss {
         if left.is_zero() {
             return None;
         }
+
         let replica = self.replica;
         let event = match self.cause {
             Cause::Hung | Cause::Unspecified => "does not answer",
@@ -140,13 +142,14 @@ impl Loss {
             Cause::XdsPortClosed => "closed its xDS port",
             Cause::Shed | Cause::ShedXds => "was overloaded and refused callers",
         };
-        let callers = match named(&absent) {
+        let callers = match describe_callers(&absent) {
             Some(named) => format!("Not connected again: {named}. They"),
             None if may_stand_in || waits_for_poll => {
                 "Some of its callers cannot be told from new ones. They".to_owned()
             }
             None => "Its callers".to_owned(),
         };
+
         let seconds = left.as_secs_f64().ceil();
         let mut reason_to_wait = format!(
             "replica {replica} {event}. {callers} may use an older route for at most {seconds} s more"
@@ -162,11 +165,12 @@ impl Loss {
 
 /// A text such as `1 × client crate, 2 × "shop (gRPC Go 1.80) at 10.0.0.7"`. `None` without
 /// callers.
-fn named(callers: &CallerCounts) -> Option<String> {
+fn describe_callers(callers: &CallerCounts) -> Option<String> {
     let mut origins: BTreeMap<&Origin, u64> = BTreeMap::new();
     for (_, origin, count) in callers.iter() {
         *origins.entry(origin).or_default() += u64::from(count);
     }
+
     let name = |(origin, count): (&&Origin, &u64)| match origin {
         Origin::AtOnce => format!("{count} × client crate"),
         Origin::WithBackoff(name) => format!("{count} × {}", quoted(name)),

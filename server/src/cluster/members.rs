@@ -32,7 +32,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// How long to retry a refused change. It may be refused because another one is in progress, or
-/// because a new leader has not received an answer of all members yet.
+/// because a new leader has not received an answer from all members yet.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -124,22 +124,20 @@ where
     let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
         let leader = cluster.raft.status().borrow().leader();
-        let refused = match leader {
+        let result = match leader {
             Some(id) if id == cluster.id => {
-                match execute(cluster.clone(), request.clone(), client.identity.clone()).await {
-                    Ok(answer) => return Ok(answer),
-                    Err(status) => status,
-                }
+                execute(cluster.clone(), request.clone(), client.identity.clone()).await
             }
-            Some(_) if client.is_forwarded => not_leading(cluster),
-            Some(id) => {
-                match forward_to(cluster, id, request.clone(), &client.identity, &forward).await {
-                    Ok(answer) => return Ok(answer),
-                    Err(status) => status,
-                }
+            Some(id) if !client.is_forwarded => {
+                forward_to(cluster, id, request.clone(), &client.identity, &forward).await
             }
-            None => not_leading(cluster),
+            Some(_) | None => Err(not_leading(cluster)),
         };
+        let refused = match result {
+            Ok(answer) => return Ok(answer),
+            Err(status) => status,
+        };
+
         // UNAVAILABLE means that nothing was changed, so it is safe to retry.
         if refused.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline
         {
@@ -167,11 +165,17 @@ async fn forward_to<Q, A, F>(
 where
     F: Future<Output = Result<Response<A>, Status>>,
 {
-    let channel = cluster.peers.channel(leader);
-    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+    let channel = cluster
+        .peers
+        .channel(leader)
+        .map_err(|error| Status::unavailable(error.to_string()))?;
+
     let mut request = Request::new(request);
-    let named = MetadataValue::from_bytes(identity.as_str().as_bytes());
-    request.metadata_mut().insert_bin(FORWARDED_FOR, named);
+    let forwarded_for = MetadataValue::from_bytes(identity.as_str().as_bytes());
+    request
+        .metadata_mut()
+        .insert_bin(FORWARDED_FOR, forwarded_for);
+
     let answer = forward(Leader::new(channel), request);
     match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, answer).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
@@ -204,13 +208,18 @@ async fn change(
         at_ms: wall_clock::now_ms(),
         identity: identity.to_string(),
     };
+
     let started = Instant::now();
     loop {
-        let changed = (cluster.raft).change_members(change.clone(), record.clone());
-        let error = match changed.await {
+        let error = match cluster
+            .raft
+            .change_members(change.clone(), record.clone())
+            .await
+        {
             Ok(changed) => return Ok(changed),
             Err(error) => error,
         };
+
         let is_transient = matches!(
             error,
             ProposeError::Members(
@@ -254,23 +263,25 @@ async fn add(
 
 /// Asks the replica at `address` for its id, and checks that it can join.
 async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, Member), Status> {
-    let own = cluster.peers.own();
+    let local = cluster.peers.local();
     let ask = |at: String| async move {
-        let asked = identify_at(&own.dialer, &at, 0, own.id, own.contact.disk_id).await;
+        let asked = identify_at(&local.dialer, &at, 0, local.id, local.contact.disk_id).await;
         asked.map_err(|error| {
             Status::failed_precondition(format!(
                 "no replica answers at {at}: {error}; start it there with an empty data directory, and with --join or the --peers of this cluster"
             ))
         })
     };
+
     let found = ask(address.to_owned()).await?;
     let id = found.replica_id;
-    if found.cluster_id != 0 && found.cluster_id != own.cluster_id {
+    if found.cluster_id != 0 && found.cluster_id != local.cluster_id {
         return Err(Status::failed_precondition(format!(
             "replica {id} at {address} belongs to another cluster, {:016x}; start it with --join and an empty data directory",
             found.cluster_id
         )));
     }
+
     let cluster_version = cluster.raft.registry().cluster_version();
     if found.cluster_version < cluster_version {
         return Err(Status::failed_precondition(format!(
@@ -279,12 +290,14 @@ async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, 
             found.cluster_version
         )));
     }
+
     if !found.founders.is_empty() {
         return Err(Status::failed_precondition(format!(
             "replica {id} at {address} waits to create its own cluster with replicas {:?}. If it has just started, repeat the command. Otherwise start it with --join instead of --peers",
             found.founders
         )));
     }
+
     if found.address != address {
         let there = ask(found.address.clone()).await;
         if !there.is_ok_and(|answer| answer.disk_id == found.disk_id) {
@@ -294,8 +307,12 @@ async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, 
             )));
         }
     }
-    let (address, disk_id) = (found.address, found.disk_id);
-    Ok((id, Member { address, disk_id }))
+
+    let member = Member {
+        address: found.address,
+        disk_id: found.disk_id,
+    };
+    Ok((id, member))
 }
 
 async fn promote(
@@ -307,6 +324,7 @@ async fn promote(
     if request.replacing == cluster.id && request.replacing != 0 {
         return Err(give_up_leadership(&cluster).await);
     }
+
     let promoted = Change::Promote {
         id: request.id,
         replacing: (request.replacing != 0).then_some(request.replacing),
@@ -335,6 +353,7 @@ async fn remove(
     if request.id == cluster.id && !is_last {
         return Err(give_up_leadership(&cluster).await);
     }
+
     let removed = Change::Remove {
         id: request.id,
         force: request.force,

@@ -39,6 +39,7 @@ impl Cluster {
         if [0, own].contains(&wanted) {
             return Ok(());
         }
+
         // Instances of a lost registry send its id until they use this one. A replica with other
         // members was not created by mistake.
         let is_lost = self.new_for().is_some() || wanted == self.restored_from();
@@ -46,6 +47,7 @@ impl Cluster {
             self.other_clusters
                 .instance_sent(wanted, client.name_and_address());
         }
+
         Err(Status::unavailable(format!(
             "replica {} belongs to cluster {own:016x}, and the request is for cluster {wanted:016x}: use another endpoint",
             self.id
@@ -62,7 +64,8 @@ impl Cluster {
                 bytes: status.snapshot_bytes,
             }
         };
-        (self.quota).refusal(snapshot, || self.raft.registry(), service, group)
+        self.quota
+            .refusal(snapshot, || self.raft.registry(), service, group)
     }
 
     /// Whether data read from now on may be stale. Call it before the read.
@@ -126,9 +129,12 @@ impl Cluster {
         let health = self.raft.health().borrow().clone();
         if health.is_ready() {
             return Ok(());
-        } else if let Some(reason) = health.failure {
+        }
+
+        if let Some(reason) = health.failure {
             return Err(Status::unavailable(reason));
-        } else if !health.has_caught_up {
+        }
+        if !health.has_caught_up {
             return Err(self.not_caught_up());
         }
         Err(Status::unavailable(format!(

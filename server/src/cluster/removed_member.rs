@@ -30,6 +30,7 @@ pub(crate) async fn find_out(cluster: Arc<Cluster>) {
     let mut status = handle.status();
     let started = Instant::now();
     let mut removal = RemovalConfirmations::default();
+
     while has_reason_to_ask(&mut status, handle).await {
         for answer in ask_all(&cluster.peers, &removal).await {
             if answer.removed && answer.cluster_id == handle.cluster_id() {
@@ -39,6 +40,7 @@ pub(crate) async fn find_out(cluster: Arc<Cluster>) {
         if removal.may_stop(started.elapsed()) {
             handle.removed();
         }
+
         let interval = if status.borrow().removed {
             REMOVED_ASK_INTERVAL
         } else {
@@ -52,19 +54,23 @@ pub(crate) async fn find_out(cluster: Arc<Cluster>) {
 async fn has_reason_to_ask(status: &mut watch::Receiver<ConsensusStatus>, handle: &Handle) -> bool {
     let removed = async { status.wait_for(|status| status.removed).await.is_ok() };
     tokio::select! {
-        is_so = removed => is_so,
+        is_removed = removed => is_removed,
         () = handle.wait_for_health(Health::is_cut_off) => true,
     }
 }
 
 /// Asks all known members, and the voters named by the newest answer.
 async fn ask_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<IdentifyResponse> {
-    let own = peers.own();
+    let local = peers.local();
     let ids = peers.ids();
-    let others = removal.voters().iter();
-    let others = others.filter(|(id, _)| **id != own.id && !ids.contains(id));
-    let others = others
-        .map(|(id, address)| identify_at(&own.dialer, address, *id, own.id, own.contact.disk_id));
+    let others = removal
+        .voters()
+        .iter()
+        .filter(|(id, _)| **id != local.id && !ids.contains(id))
+        .map(|(id, address)| {
+            identify_at(&local.dialer, address, *id, local.id, local.contact.disk_id)
+        });
+
     let (known, others) = tokio::join!(
         join_all(ids.iter().map(|id| peers.identify(*id))),
         join_all(others)
@@ -73,11 +79,12 @@ async fn ask_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<IdentifyR
 }
 
 fn notice(answer: IdentifyResponse) -> RemovalNotice {
-    let voters = answer.voters.into_iter();
     RemovalNotice {
         from: answer.replica_id,
         applied: answer.applied_index,
-        voters: voters
+        voters: answer
+            .voters
+            .into_iter()
             .map(|voter| (voter.replica_id, voter.address))
             .collect(),
     }

@@ -50,6 +50,7 @@ impl Cluster {
                 self.id
             ))
         })?;
+
         let source = confirm(self, request.allow_stale).await?;
         let registry = self.raft.registry();
         let members = Arc::clone(&self.raft.status().borrow().members);
@@ -61,10 +62,12 @@ impl Cluster {
             source: source.into(),
             unconfirmed_entries: 0,
         };
+
         let encode = move || format::encode(&header, encode_state(&members.membership, &registry));
         let encoded = async move {
-            let parts = spawn_blocking(encode).await;
-            let parts = parts.map_err(|error| Status::internal(error.to_string()))?;
+            let parts = spawn_blocking(encode)
+                .await
+                .map_err(|error| Status::internal(error.to_string()))?;
             Ok::<_, Status>(stream_parts(parts, permit))
         };
         Ok(Box::pin(stream::once(encoded).try_flatten()))
@@ -99,13 +102,14 @@ fn stream_parts(
         checksum.update(part);
     }
     end.checksum = checksum.finish();
-    let split = |part: Bytes| {
-        Vec::from_iter(
-            part.chunks(MESSAGE_BYTES)
-                .map(|chunk| part.slice_ref(chunk)),
-        )
+
+    let split = |part: Bytes| -> Vec<Bytes> {
+        part.chunks(MESSAGE_BYTES)
+            .map(|chunk| part.slice_ref(chunk))
+            .collect()
     };
     let chunks = parts.into_iter().flat_map(split).map(Part::Chunk);
+
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let _permit = permit;

@@ -43,12 +43,14 @@ impl Quota {
         if snapshot.bytes < QUOTA_BYTES {
             return None;
         }
+
         let registry = registry();
         let service = registry.service(service);
         let is_known = service.is_some_and(|service| service.group(group).is_some());
         if is_known || self.estimate(snapshot, &registry) < QUOTA_BYTES {
             return None;
         }
+
         Some(format!(
             "the registry has reached its quota of {} MiB and refuses new services and groups: {}",
             QUOTA_BYTES >> 20,
@@ -60,11 +62,16 @@ impl Quota {
     fn estimate(&self, snapshot: SnapshotSize, registry: &Registry) -> u64 {
         let records = registry
             .services()
-            .map(|service| 1 + service.instances().len() + service.history().len());
-        let records = records.sum::<usize>() as u64;
+            .map(|service| 1 + service.instances().len() + service.history().len())
+            .sum::<usize>() as u64;
+
         let mut baseline = self.baseline.lock();
-        let known = baseline.filter(|(index, _)| *index == snapshot.index);
-        let (_, before) = *baseline.insert(known.unwrap_or((snapshot.index, records)));
+        let before = match *baseline {
+            Some((index, before)) if index == snapshot.index => before,
+            _ => records,
+        };
+        *baseline = Some((snapshot.index, before));
+
         snapshot.bytes / before.max(1) * records
     }
 }
@@ -72,17 +79,19 @@ impl Quota {
 /// Names services without instances, or else the largest ones.
 fn to_delete(registry: &Registry) -> String {
     let name = |service: &Service| service.name().to_string();
-    let unused = registry
+    let unused: Vec<String> = registry
         .services()
         .filter(|service| service.instances().len() == 0)
-        .take(NAMED_MAX);
-    let unused: Vec<String> = unused.map(name).collect();
+        .take(NAMED_MAX)
+        .map(name)
+        .collect();
     if !unused.is_empty() {
         let unused = unused.join(" ");
         return format!(
             "remove services that have no instances, such as `trimtab forget {unused}`"
         );
     }
+
     let mut services: Vec<&Service> = registry.services().collect();
     services.sort_by_key(|service| std::cmp::Reverse(service.instances().len()));
     let largest: Vec<String> = services.into_iter().take(NAMED_MAX).map(name).collect();

@@ -21,7 +21,9 @@ pub(crate) async fn raise(handle: &Handle, peers: &Peers) {
         if current >= SUPPORTED {
             return;
         }
-        if let Some(version) = supported_by_all(handle, peers).filter(|version| *version > current)
+
+        if let Some(version) = supported_by_all(handle, peers)
+            && version > current
         {
             match handle.propose(Command::SetClusterVersion(version)).await {
                 Ok(_) => info!(version, "cluster version raised"),
@@ -35,10 +37,14 @@ pub(crate) async fn raise(handle: &Handle, peers: &Peers) {
 fn supported_by_all(handle: &Handle, peers: &Peers) -> Option<u32> {
     let members = handle.status().borrow().members.clone();
     let table = peers.table().borrow().clone();
-    let others = members.membership.iter().map(|(id, _)| id);
-    let versions = others.filter(|id| *id != peers.own().id).map(|id| {
+
+    let mut lowest = SUPPORTED;
+    for (id, _) in members.membership.iter() {
+        if id == peers.local().id {
+            continue;
+        }
         let peer = table.get(&id).filter(|peer| peer.is_answering())?;
-        Some(peer.last.cluster_version)
-    });
-    versions.chain([Some(SUPPORTED)]).min().flatten()
+        lowest = lowest.min(peer.last.cluster_version);
+    }
+    Some(lowest)
 }

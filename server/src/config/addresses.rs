@@ -31,6 +31,7 @@ fn insert_peer(
         .filter(|id| *id > 0)
         .ok_or_else(|| invalid("--peers", id, "replica ids are whole numbers from 1"))?;
     check_address("--peers", address)?;
+
     if let Some((other, _)) = peers.iter().find(|(_, known)| known.as_str() == address) {
         return Err(invalid(
             "--peers",
@@ -52,6 +53,7 @@ pub fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigE
         let rule = "others cannot connect to this address; name one address of the machine, or its host name";
         return Err(invalid(setting, address, rule));
     }
+
     let valid = address
         .rsplit_once(':')
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0));
@@ -74,6 +76,7 @@ pub(super) fn advertised(
     if let Some(address) = &flag {
         check_address("--advertise", address)?;
     }
+
     match (flag, peers.get(&id)) {
         (Some(flag), Some(listed)) if flag != *listed => Err(invalid(
             "--advertise",
@@ -98,13 +101,17 @@ pub(super) fn joined(
     join: Option<Vec<String>>,
     peers: &BTreeMap<u64, String>,
 ) -> Result<Vec<String>, ConfigError> {
-    let join = join.unwrap_or_default();
-    let join = join.iter().map(|address| address.trim().to_owned());
     // An empty variable of the environment counts as not set.
-    let join: Vec<String> = join.filter(|address| !address.is_empty()).collect();
+    let join: Vec<String> = join
+        .unwrap_or_default()
+        .iter()
+        .map(|address| address.trim().to_owned())
+        .filter(|address| !address.is_empty())
+        .collect();
     for address in &join {
         check_address("--join", address)?;
     }
+
     if join.is_empty() || peers.is_empty() {
         Ok(join)
     } else {

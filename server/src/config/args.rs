@@ -6,9 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Deserialize;
 
-use crate::monitor::webhook::http_request::BodyFormat;
-
 use crate::adapters::eureka::settings::ServicePattern;
+use crate::monitor::webhook::http_request::BodyFormat;
 
 /// The flags of `trimtab serve`. Each has an environment variable, and a key of the same name in
 /// the configuration file.

@@ -14,22 +14,25 @@ pub struct ConsoleSettings {
 
 impl ConsoleSettings {
     pub(super) fn new(cluster_name: Option<String>, links: &[String]) -> Result<Self, ConfigError> {
-        let links = links.iter().map(|link| match link.split_once('=') {
-            Some((title, url))
-                if !title.is_empty()
-                    && (url.starts_with("https://") || url.starts_with("http://")) =>
-            {
-                Ok((title.to_owned(), url.to_owned()))
-            }
-            _ => Err(invalid(
-                "--console-link",
-                link.clone(),
-                "must be TITLE=URL, with http:// or https://",
-            )),
-        });
         Ok(Self {
             cluster_name: cluster_name.unwrap_or_default(),
-            links: links.collect::<Result<_, _>>()?,
+            links: links
+                .iter()
+                .map(|link| parse_link(link))
+                .collect::<Result<_, _>>()?,
         })
     }
+}
+
+/// Splits `TITLE=URL` into the title and the URL.
+fn parse_link(link: &str) -> Result<(String, String), ConfigError> {
+    if let Some((title, url)) = link.split_once('=')
+        && !title.is_empty()
+        && (url.starts_with("https://") || url.starts_with("http://"))
+    {
+        return Ok((title.to_owned(), url.to_owned()));
+    }
+
+    let rule = "must be TITLE=URL, with http:// or https://";
+    Err(invalid("--console-link", link, rule))
 }

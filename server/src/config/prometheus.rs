@@ -40,7 +40,7 @@ enum Direction {
 }
 
 impl PrometheusSettings {
-    pub(super) fn of(url: Option<&str>, file: Option<&Path>) -> Result<Self, ConfigError> {
+    pub(super) fn new(url: Option<&str>, file: Option<&Path>) -> Result<Self, ConfigError> {
         match (url, file) {
             (None, None) => Ok(Self::default()),
             (Some(url), None) => Err(invalid(
@@ -62,8 +62,8 @@ impl PrometheusSettings {
 }
 
 fn query_url(base: &str) -> Result<Uri, ConfigError> {
-    let url = format!("{}/api/v1/query", base.trim_end_matches('/'));
-    let url = url.parse::<Uri>().ok().filter(|url| {
+    let text = format!("{}/api/v1/query", base.trim_end_matches('/'));
+    let url = text.parse::<Uri>().ok().filter(|url| {
         matches!(url.scheme_str(), Some("http" | "https")) && !base.contains(['@', '?', '#'])
     });
     let rule = "write a URL such as http://prometheus:9090, without a user name";
@@ -86,6 +86,7 @@ fn read(path: &Path) -> Result<Queries, ConfigError> {
             path: path.to_owned(),
             source: Box::new(source),
         })?;
+
     let queries = entries.into_iter().map(|(name, entry)| {
         let query =
             parse(&name, &entry).map_err(|rule| invalid("a query of --queries", &name, rule))?;
@@ -97,12 +98,12 @@ fn read(path: &Path) -> Result<Queries, ConfigError> {
 fn parse(name: &str, entry: &Entry) -> Result<Query, String> {
     // The rule for groups makes a name safe to print, and easy to write in a shell.
     GroupName::parse(name).map_err(|_| "its name must be 1 to 63 of [A-Za-z0-9._-]")?;
-    let window = entry.window.as_deref().map(humantime::parse_duration);
-    let window = (window.transpose()).map_err(|_| "its window must be a time such as \"30s\"")?;
+
+    let window = match &entry.window {
+        Some(text) => humantime::parse_duration(text)
+            .map_err(|_| "its window must be a time such as \"30s\"")?,
+        None => DEFAULT_WINDOW,
+    };
     let must_not_fall = entry.must_not == Direction::Fall;
-    Query::new(
-        &entry.query,
-        window.unwrap_or(DEFAULT_WINDOW),
-        must_not_fall,
-    )
+    Query::new(&entry.query, window, must_not_fall)
 }

@@ -76,14 +76,18 @@ pub(crate) fn register(
     let Some(wire) = request.instance else {
         return Err(Invalid::new("instance", "", "must be set"));
     };
-    let own = batch_instance("instance", &wire.id, &wire.address, wire.status)?;
-    let others = (request.others.iter())
-        .map(|other| batch_instance("others", &other.id, &other.address, other.status));
-    let others = others.collect::<Result<Vec<_>, _>>()?;
+
+    let first = batch_instance("instance", &wire.id, &wire.address, wire.status)?;
+    let others = request
+        .others
+        .iter()
+        .map(|other| batch_instance("others", &other.id, &other.address, other.status))
+        .collect::<Result<Vec<_>, _>>()?;
+
     let spec = InstanceSpec {
-        id: own.id,
+        id: first.id,
         group: GroupName::parse(&wire.group).map_err(|invalid| invalid.at("instance.group"))?,
-        address: own.address,
+        address: first.address,
         zone: Zone::parse(&wire.zone).map_err(|invalid| invalid.at("instance.zone"))?,
         capacity: match wire.capacity {
             0 => Capacity::default(),
@@ -93,21 +97,23 @@ pub(crate) fn register(
         },
         metadata: Metadata::new(wire.metadata)
             .map_err(|invalid| invalid.at("instance.metadata"))?,
-        status: own.status,
+        status: first.status,
         process_id: NonZeroU32::new(request.process_id),
         first_lease: (request.first_lease > 0).then_some(Revision(request.first_lease)),
         tls_identity: tls_identity.map(TlsIdentity::parse).transpose()?,
         may_take_address: false,
         registered_by: Identity::default(),
     };
+
     let ttl = match request.ttl {
         None => Ttl::default(),
         Some(ttl) => Ttl::from_millis(millis(&ttl))?,
     };
     let known_route = request
         .known_route
-        .map(|route| reported_route(route, at_ms));
-    let known_route = known_route.transpose()?;
+        .map(|route| reported_route(route, at_ms))
+        .transpose()?;
+
     let first = Register {
         service,
         instance: spec,
@@ -133,14 +139,15 @@ pub(crate) fn new_service(name: &str) -> Result<ServiceName, Invalid> {
     Err(Invalid::new("service", service, rule))
 }
 
-/// Converts the part that differs between instances of one request. `of` names the field in errors.
+/// Converts the part that differs between instances of one request. Errors name their field as a
+/// part of `parent`.
 fn batch_instance(
-    of: &str,
+    parent: &str,
     id: &str,
     address: &str,
     status: i32,
 ) -> Result<BatchInstance, Invalid> {
-    let at = |field| move |invalid: Invalid| invalid.at(format!("{of}.{field}"));
+    let at = |field| move |invalid: Invalid| invalid.at(format!("{parent}.{field}"));
     let status = match InstanceStatus::try_from(status).unwrap_or_default() {
         InstanceStatus::Unspecified | InstanceStatus::Ready => DeclaredStatus::Ready,
         InstanceStatus::Starting => DeclaredStatus::Starting,
@@ -149,6 +156,7 @@ fn batch_instance(
             return Err(at("status")(Invalid::new("", other.as_str_name(), rule)));
         }
     };
+
     // Checked before the id, because the address is the default id.
     let address = Address::parse(address).map_err(at("address"))?;
     Ok(BatchInstance {
@@ -182,6 +190,7 @@ pub(crate) fn set_status(request: &v1::SetStatusRequest, at_ms: u64) -> Result<S
             ));
         }
     };
+
     Ok(SetStatus {
         lease: lease_key(lease)?,
         status,

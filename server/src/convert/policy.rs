@@ -98,11 +98,13 @@ fn parse_outliers(wire: v1::OutlierPolicy) -> Result<OutlierPolicy, Invalid> {
         0 => default.max_ejected_percent,
         percent => EjectedPercent::new("policy.outliers.max_ejected_percent", percent)?,
     };
+
     let field = "policy.outliers.base_ejection";
     let base_ejection = match millis(field, wire.base_ejection)? {
         0 => default.base_ejection,
         millis => BaseEjection::from_millis(field, millis)?,
     };
+
     Ok(OutlierPolicy {
         disabled: wire.disabled,
         consecutive_failures,

@@ -1,6 +1,5 @@
 //! Converts requests about rollouts, and their plans.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use trimtab_load::scrape::series::Selector;
@@ -30,6 +29,7 @@ pub(crate) fn start_rollout(
             group: GroupName::parse(&canary.group)?,
         })
     });
+
     Ok(StartRollout {
         canaries: canaries.collect::<Result<_, Invalid>>()?,
         plan: parse_plan(request.plan.unwrap_or_default())?,
@@ -51,6 +51,7 @@ pub(crate) fn steer_rollout(
         v1::RolloutAction::Abort => Action::Abort,
         v1::RolloutAction::Unspecified => return Err(unknown("action", request.action)),
     };
+
     Ok(SteerRollout {
         service: ServiceName::parse(&request.service)?,
         action,
@@ -86,12 +87,13 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     if steps.len() > 1 && steps.last() == Some(&WHOLE) {
         steps.pop();
     }
+    if steps.is_empty() {
+        steps = default.steps;
+    }
 
     let plan = Plan {
         keeps_weights: wire.keeps_weights,
-        steps: Some(steps)
-            .filter(|steps| !steps.is_empty())
-            .unwrap_or(default.steps),
+        steps,
         step_seconds: seconds("step_time", wire.step_time)?.unwrap_or(default.step_seconds),
         bake_seconds: seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
         pause_at: wire.pause_at_basis_points,
@@ -101,17 +103,24 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         if_no_data,
         report_only: wire.report_only,
         counters: Selector::parse_all(&wire.counters).map(|_| wire.counters)?,
-        queries: Vec::from_iter(BTreeSet::from_iter(wire.queries)),
+        queries: sorted_and_unique(wire.queries),
         allow_bypass: wire.allow_bypass,
-        // They are sorted, so that equal plans are equal.
-        ignore: Vec::from_iter(BTreeSet::from_iter(wire.ignore)),
+        ignore: sorted_and_unique(wire.ignore),
         check_timeout_seconds: seconds("check_timeout", wire.check_timeout)?
             .unwrap_or(default.check_timeout_seconds),
         teardown_after_seconds: seconds("teardown_after", wire.teardown_after)?,
     };
+
     plan.check()?;
     check_options(&plan)?;
     Ok(plan)
+}
+
+/// Normalizes a list, so that plans with the same entries are equal.
+fn sorted_and_unique(mut entries: Vec<String>) -> Vec<String> {
+    entries.sort_unstable();
+    entries.dedup();
+    entries
 }
 
 /// Refuses the options that a bake would ignore.
@@ -135,6 +144,8 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
     }
 }
 
+/// Returns the last [`CHECK_OUTPUT_BYTES_MAX`] bytes of a text, with only printable characters and
+/// line breaks.
 fn printable_end(text: &str) -> String {
     let mut starts = text.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX)..=text.len();
     let end = starts
@@ -149,8 +160,8 @@ fn printable_end(text: &str) -> String {
 /// Rounds up to whole seconds.
 fn seconds(field: &str, wire: Option<prost_types::Duration>) -> Result<Option<u32>, Invalid> {
     let parse = |wire| {
-        let time = trimtab_proto::duration::parse(&wire);
-        let time = time.ok_or_else(|| Invalid::new(field, wire, "must not be negative"))?;
+        let time = trimtab_proto::duration::parse(&wire)
+            .ok_or_else(|| Invalid::new(field, wire, "must not be negative"))?;
         Ok(u32::try_from(time.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u32::MAX))
     };
     wire.map(parse).transpose()
@@ -174,6 +185,7 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         IfNoData::Hold => v1::IfNoData::Hold,
         IfNoData::Continue => v1::IfNoData::Continue,
     };
+
     v1::RolloutPlan {
         steps_basis_points: plan.steps.clone(),
         step_time: Some(time(plan.step_seconds)),

@@ -38,8 +38,10 @@ pub(crate) fn route(route: &Route) -> v1::Route {
 
 /// The route that instances keep, in case the registry loses its data.
 pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute {
-    let groups = view.groups.iter();
-    let rolled_back = groups.filter(|(_, state)| *state == GroupState::RolledBack);
+    let rolled_back = view
+        .groups
+        .iter()
+        .filter(|(_, state)| *state == GroupState::RolledBack);
     v1::KnownRoute {
         rolled_back_groups: rolled_back.map(|(name, _)| name.to_string()).collect(),
         service: view.service.to_string(),
@@ -56,8 +58,10 @@ pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute
 /// Converts a route reported by an instance.
 pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownRoute, Invalid> {
     let route = known.route.unwrap_or_default();
-    let told_ago = known.told_ago.as_ref();
-    let told_ago = told_ago.and_then(trimtab_proto::duration::parse);
+    let told_ago = known
+        .told_ago
+        .as_ref()
+        .and_then(trimtab_proto::duration::parse);
     let told_ago_ms = told_ago.unwrap_or_default().as_millis();
     let groups = |names: &[String], limit| -> Result<Vec<_>, _> {
         names
@@ -66,6 +70,7 @@ pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownR
             .map(|name| GroupName::parse(name))
             .collect()
     };
+
     Ok(KnownRoute {
         rolled_back: groups(&known.rolled_back_groups, GROUPS_MAX)?,
         bucket_order: groups(&route.bucket_order, route.weights.len())?,
@@ -94,7 +99,7 @@ pub(crate) fn kind_of_group(state: GroupState) -> v1::GroupState {
 
 pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
     let kind = match change.kind {
-        // A guess is from no cluster.
+        // A guessed route has the cluster id 0. Nothing was recovered, so it counts as created.
         ChangeKind::Created | ChangeKind::Recovered { cluster: 0, .. } => v1::ChangeKind::Created,
         ChangeKind::Canary => v1::ChangeKind::Canary,
         ChangeKind::Shift => v1::ChangeKind::Shift,
@@ -110,6 +115,7 @@ pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
         ChangeKind::RollingUpdate => v1::ChangeKind::RollingUpdate,
         ChangeKind::Rollout => v1::ChangeKind::Rollout,
     };
+
     v1::RouteChange {
         service: change.service.to_string(),
         revision: change.revision.0,
@@ -158,7 +164,7 @@ pub(crate) fn timestamp(at_ms: u64) -> prost_types::Timestamp {
     }
 }
 
-/// In milliseconds since the Unix epoch; 0 for a time before it.
+/// Converts a time to milliseconds since the Unix epoch. An earlier time becomes 0.
 fn epoch_millis(at: &prost_types::Timestamp) -> u64 {
     let seconds = u64::try_from(at.seconds).unwrap_or(0);
     let millis = u64::try_from(at.nanos / 1_000_000).unwrap_or(0);
@@ -238,13 +244,14 @@ fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
             ));
         }
     };
+
     Ok(ServiceShift {
         service,
         target,
         expected: revision(wire.expected_route_revision),
         min_ready: wire.min_ready,
         policy: wire.policy.map(policy::parse).transpose()?,
-        rules: wire.rules.map(|all| rule::parse(all.rules)).transpose()?,
+        rules: wire.rules.map(|list| rule::parse(list.rules)).transpose()?,
     })
 }
 
@@ -273,6 +280,7 @@ pub(crate) fn rollback(
             expected: revision(target.expected_route_revision),
         })
     });
+
     Ok(Rollback {
         targets: targets.collect::<Result<_, Invalid>>()?,
         change: change_options(request.options, identity, at_ms)?,
@@ -296,8 +304,9 @@ pub(crate) fn teardown(
     identity: Identity,
     at_ms: u64,
 ) -> Result<Teardown, Invalid> {
-    let end_streams_after = request.end_streams_after;
-    let end_streams_after = end_streams_after.map(|given| millis("end_streams_after", &given));
+    let end_streams_after = request
+        .end_streams_after
+        .map(|given| millis("end_streams_after", &given));
     Ok(Teardown {
         service: ServiceName::parse(&request.service)?,
         group: GroupName::parse(&request.group)?,
@@ -321,6 +330,7 @@ pub(crate) fn adjust(
     at_ms: u64,
 ) -> Result<AdjustInstance, Invalid> {
     use v1::adjust_instance_request::Adjustment as Asked;
+
     let adjustment = match request.adjustment {
         Some(Asked::Drain(true)) => {
             let for_ms = |given| millis("drain_for", &given);
@@ -337,6 +347,7 @@ pub(crate) fn adjust(
             ));
         }
     };
+
     Ok(AdjustInstance {
         service: ServiceName::parse(&request.service)?,
         instance: InstanceId::parse(&request.instance_id)?,

@@ -48,8 +48,8 @@ fn parse_rule(wire: v1::Rule) -> Result<Rule, Invalid> {
         }
         Some(v1::rule::Condition::PathPrefix(prefix)) => Condition::PathPrefix(prefix),
         None => {
-            let one = "must be one of header, cookie and path_prefix";
-            return Err(Invalid::new("rules.condition", "", one));
+            let rule = "must be one of header, cookie and path_prefix";
+            return Err(Invalid::new("rules.condition", "", rule));
         }
     };
     Ok(Rule {
@@ -65,8 +65,8 @@ fn parse_value(field: &str, wire: Option<named_value::Value>) -> Result<ValueMat
         Some(named_value::Value::Prefix(prefix)) => Ok(ValueMatch::Prefix(prefix)),
         Some(named_value::Value::Present(true)) => Ok(ValueMatch::Present),
         Some(named_value::Value::Present(false)) | None => {
-            let one = "must have the value exact, prefix, or present = true";
-            Err(Invalid::new(field, "", one))
+            let rule = "must have the value exact, prefix, or present = true";
+            Err(Invalid::new(field, "", rule))
         }
     }
 }

@@ -29,6 +29,7 @@ pub(crate) fn synced_instance(
         InstanceStatus::Unspecified => return Err(Invalid::new("status", "", "must be set")),
     };
     let identity = || TlsIdentity::parse(&format!("spiffe://{TRUST_DOMAIN}/service/{service}"));
+
     Ok(SyncedInstance {
         id: InstanceId::parse(&instance.id)?,
         group: GroupName::parse(&instance.group)?,
@@ -44,13 +45,16 @@ pub(crate) fn synced_instance(
         namespace: Namespace::parse(&wire.namespace)?,
         workload: Workload::parse(&wire.workload)?,
         reason: Reason::shortened(&wire.reason),
-        last_exit: wire.last_exit.and_then(|exit| {
-            let at = exit.at()?.duration_since(UNIX_EPOCH).ok()?;
-            Some(Exit {
-                at_ms: at.as_millis().try_into().ok()?,
-                code: Some(exit.code),
-            })
-        }),
+        last_exit: wire.last_exit.as_ref().and_then(parse_exit),
+    })
+}
+
+/// Converts the end of a program. `None` if it has no valid time.
+fn parse_exit(wire: &v1::ProgramExit) -> Option<Exit> {
+    let at = wire.at()?.duration_since(UNIX_EPOCH).ok()?;
+    Some(Exit {
+        at_ms: at.as_millis().try_into().ok()?,
+        code: Some(wire.code),
     })
 }
 
@@ -63,8 +67,12 @@ pub(crate) fn reported_service(
     let retiring = wire.retiring_groups.iter().take(GROUPS_MAX);
     Ok(KnownService {
         route: reported_route(wire.route.unwrap_or_default(), at_ms)?,
-        namespaces: (namespaces.map(|name| Namespace::parse(name))).collect::<Result<_, _>>()?,
-        retiring: (retiring.map(|name| GroupName::parse(name))).collect::<Result<_, _>>()?,
+        namespaces: namespaces
+            .map(|name| Namespace::parse(name))
+            .collect::<Result<_, _>>()?,
+        retiring: retiring
+            .map(|name| GroupName::parse(name))
+            .collect::<Result<_, _>>()?,
     })
 }
 
@@ -97,11 +105,13 @@ pub(crate) fn remove_source(
     identity: Identity,
     at_ms: u64,
 ) -> Result<RemoveSource, Invalid> {
+    let namespace = match request.namespace.as_str() {
+        "" => None,
+        name => Some(Namespace::parse(name)?),
+    };
+
     Ok(RemoveSource {
-        namespace: Some(request.namespace.as_str())
-            .filter(|name| !name.is_empty())
-            .map(Namespace::parse)
-            .transpose()?,
+        namespace,
         source: SourceName::parse(&request.source)?,
         change: change_options(request.options, identity, at_ms)?,
     })

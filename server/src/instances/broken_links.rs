@@ -30,6 +30,7 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
     let mut ticks = ticks(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
+
         let registry = cluster.raft.registry();
         let links = registry
             .sources()
@@ -39,11 +40,12 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
             if !link.is_link() || status.silent_for() < Some(KEPT_FOR) {
                 continue;
             }
-            for removal in Vec::from_iter(
-                registry
-                    .services_of(&link)
-                    .filter_map(|service| removal(service, &link, term)),
-            ) {
+
+            let removals: Vec<SyncInstances> = registry
+                .services_of(&link)
+                .filter_map(|service| removal(service, &link, term))
+                .collect();
+            for removal in removals {
                 let service = removal.service.clone();
                 match cluster.raft.propose(Command::SyncInstances(removal)).await {
                     Ok(_) => info!(%link, %service, "removed the instances of a broken link"),
@@ -58,12 +60,17 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
 
 /// The command that removes the instances of a link from a service, if the service can do without.
 fn removal(service: &Service, link: &SourceName, term: u64) -> Option<SyncInstances> {
-    let of_link = service
+    let remove: Vec<_> = service
         .instances()
-        .filter(|instance| instance.is_of_source(link));
-    let remove = Vec::from_iter(of_link.map(|instance| instance.id().clone()));
-    let view = service.view().filter(|_| !remove.is_empty())?;
-    let is_served_locally = Coverage::of(&view).level < Level::Remote
+        .filter(|instance| instance.is_of_source(link))
+        .map(|instance| instance.id().clone())
+        .collect();
+    if remove.is_empty() {
+        return None;
+    }
+
+    let view = service.view()?;
+    let is_served_locally = Coverage::new(&view).level < Level::Remote
         && service
             .instances()
             .any(|instance| !instance.group().is_remote() && instance.status() == Status::Ready);

@@ -26,12 +26,15 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     if status.wait_for(|status| status.caught_up).await.is_err() {
         return;
     }
+
     let started = Instant::now();
     let mut ticks = ticks(CHECK_INTERVAL);
     let mut ends = DrainEnds::at_start(&cluster.raft.registry(), wall_clock::now_ms());
     loop {
         ticks.tick().await;
-        let (now, now_ms) = (started.elapsed(), wall_clock::now_ms());
+
+        let now = started.elapsed();
+        let now_ms = wall_clock::now_ms();
         let checked = cluster.raft.read(move |registry| {
             // Each command has the revision of this check. So it cannot end a drain that is renewed
             // afterwards.
@@ -43,11 +46,13 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             return;
         };
         ends = updated;
+
         if !cluster.raft.status().borrow().is_leader() {
             continue;
         }
         for undrain in due {
-            let (service, instance) = (undrain.service.clone(), undrain.instance.clone());
+            let service = undrain.service.clone();
+            let instance = undrain.instance.clone();
             let proposed = cluster.raft.propose(Command::AdjustInstance(undrain));
             match proposed.await {
                 Ok(_) => info!(%service, %instance, "drain ended: its time is over"),
@@ -61,18 +66,24 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 #[derive(Debug, Default)]
 struct DrainEnds(HashMap<DrainKey, Duration>);
 
-/// A drain with an end: the instance, and the two times that the registry has.
-type DrainKey = (ServiceName, InstanceId, u64, u64);
+/// Identifies a drain that has an end. A renewed drain has other times, so it counts as a new one.
+#[derive(Debug, Eq, Hash, PartialEq)]
+struct DrainKey {
+    service: ServiceName,
+    instance: InstanceId,
+    at_ms: u64,
+    until_ms: u64,
+}
 
 impl DrainEnds {
-    /// The drains that are older than this process.
+    /// Computes the ends of the drains that are older than this process.
     fn at_start(registry: &Registry, now_ms: u64) -> Self {
-        let rest = |(service, instance, at_ms, until_ms): DrainKey| {
-            let rest = until_ms.saturating_sub(now_ms.max(at_ms));
-            let key = (service, instance, at_ms, until_ms);
-            (key, Duration::from_millis(rest))
-        };
-        Self(drains(registry).map(rest).collect())
+        let mut ends = HashMap::new();
+        for drain in drains(registry) {
+            let left_ms = drain.until_ms.saturating_sub(now_ms.max(drain.at_ms));
+            ends.insert(drain, Duration::from_millis(left_ms));
+        }
+        Self(ends)
     }
 
     /// Adds new drains, and removes those that have ended. Returns the instances whose drain is
@@ -80,15 +91,16 @@ impl DrainEnds {
     fn update(&mut self, registry: &Registry, now: Duration) -> Vec<(ServiceName, InstanceId)> {
         let known = std::mem::take(&mut self.0);
         let mut due = Vec::new();
-        for key in drains(registry) {
-            let (service, instance, at_ms, until_ms) = &key;
-            let length = Duration::from_millis(until_ms.saturating_sub(*at_ms));
-            let end = known.get(&key).copied();
-            let end = end.unwrap_or_else(|| now.saturating_add(length));
+        for drain in drains(registry) {
+            let length = Duration::from_millis(drain.until_ms.saturating_sub(drain.at_ms));
+            let end = match known.get(&drain) {
+                Some(end) => *end,
+                None => now.saturating_add(length),
+            };
             if end <= now {
-                due.push((service.clone(), instance.clone()));
+                due.push((drain.service.clone(), drain.instance.clone()));
             }
-            self.0.insert(key, end);
+            self.0.insert(drain, end);
         }
         due
     }
@@ -98,8 +110,12 @@ fn drains(registry: &Registry) -> impl Iterator<Item = DrainKey> {
     registry.services().flat_map(|service| {
         service.drains().filter_map(|(instance, drain)| {
             let until_ms = drain.until_ms?;
-            let (service, instance) = (service.name().clone(), instance.clone());
-            Some((service, instance, drain.at_ms, until_ms))
+            Some(DrainKey {
+                service: service.name().clone(),
+                instance: instance.clone(),
+                at_ms: drain.at_ms,
+                until_ms,
+            })
         })
     })
 }

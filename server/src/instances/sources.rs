@@ -95,7 +95,8 @@ impl SourceStreams {
         let mut leading = self.0.lock();
         let leading = leading.as_mut().ok_or(Ended::NotLeader)?;
         leading.next_id += 1;
-        let (term, id) = (leading.term, leading.next_id);
+        let id = leading.next_id;
+
         let stream = Stream {
             process,
             heard_at: now,
@@ -105,12 +106,16 @@ impl SourceStreams {
         };
         let streams = &mut leading.sources.entry(source.clone()).or_default().streams;
         streams.insert(id, stream);
-        Ok(StreamKey { source, term, id })
+        Ok(StreamKey {
+            source,
+            term: leading.term,
+            id,
+        })
     }
 
     pub(crate) fn close(&self, key: &StreamKey) {
         // A stream that has ended is not in the table.
-        let _ = self.with(key, |source| source.streams.remove(&key.id));
+        let _ = self.with_source(key, |source| source.streams.remove(&key.id));
     }
 
     /// Records a heartbeat. `problem` is empty if there is none. Returns whether the stream is
@@ -121,11 +126,13 @@ impl SourceStreams {
         key: &StreamKey,
         problem: String,
     ) -> Result<bool, Ended> {
-        self.with(key, |source| {
+        self.with_source(key, |source| {
             let is_healthy = problem.is_empty();
             if let Some(stream) = source.streams.get_mut(&key.id) {
                 stream.heard_at = now;
-                stream.healthy_at = is_healthy.then_some(now).or(stream.healthy_at);
+                if is_healthy {
+                    stream.healthy_at = Some(now);
+                }
                 stream.problem = problem;
             }
             if is_healthy {
@@ -144,19 +151,19 @@ impl SourceStreams {
         namespaces: BTreeMap<Namespace, String>,
     ) {
         // The next request of a stream that has ended fails.
-        let _ = self.with(key, |source| {
+        let _ = self.with_source(key, |source| {
             let Some(stream) = source.streams.get_mut(&key.id) else {
                 return;
             };
+
             let mut before = std::mem::take(&mut stream.namespaces);
             for (name, problem) in namespaces {
                 let since = before
                     .remove(&name)
                     .flatten()
                     .map_or(now, |(_, since)| since);
-                stream
-                    .namespaces
-                    .insert(name, (!problem.is_empty()).then_some((problem, since)));
+                let failure = (!problem.is_empty()).then_some((problem, since));
+                stream.namespaces.insert(name, failure);
             }
         });
     }
@@ -169,7 +176,7 @@ impl SourceStreams {
                 .get(&key.id)
                 .is_some_and(|stream| stream.namespaces.get(namespace) == Some(&None))
         };
-        self.with(key, knows).unwrap_or(false)
+        self.with_source(key, knows).unwrap_or(false)
     }
 
     /// The namespaces that the active stream cannot read, and those of `allowed` that it does not
@@ -182,11 +189,12 @@ impl SourceStreams {
     ) -> Option<Vec<SilentNamespace>> {
         let leading = self.0.lock();
         let source = leading.as_ref()?.sources.get(name)?;
-        let watched = &source
-            .streams
-            .get(&source.active?)
-            .filter(|stream| stream.problem.is_empty())?
-            .namespaces;
+        let active = source.streams.get(&source.active?)?;
+        if !active.problem.is_empty() {
+            return None;
+        }
+
+        let watched = &active.namespaces;
         let named = |name: &Namespace| SilentNamespace {
             name: name.to_string(),
             ..SilentNamespace::default()
@@ -210,7 +218,7 @@ impl SourceStreams {
         let lock = |source: &mut Source| {
             (source.active == Some(key.id)).then(|| Arc::clone(&source.writing))
         };
-        self.with(key, lock)?.ok_or(Ended::Replaced)
+        self.with_source(key, lock)?.ok_or(Ended::Replaced)
     }
 
     /// The status of the connected sources and of `others`, without their instances. Empty on a
@@ -224,9 +232,12 @@ impl SourceStreams {
         let Some(leading) = leading.as_ref() else {
             return BTreeMap::new();
         };
-        let connected = leading.sources.iter();
-        let connected = connected.filter(|(_, source)| !source.streams.is_empty());
-        let names = connected.map(|(name, _)| name.clone());
+
+        let connected = leading
+            .sources
+            .iter()
+            .filter(|(_, source)| !source.streams.is_empty())
+            .map(|(name, _)| name.clone());
         let status = |name: SourceName| {
             let status = match leading.sources.get(&name) {
                 Some(source) => source.status(now, leading.since, &name),
@@ -234,16 +245,28 @@ impl SourceStreams {
             };
             (name, status)
         };
-        let names = names.chain(others.into_iter().cloned());
-        names.map(status).collect()
+        connected
+            .chain(others.into_iter().cloned())
+            .map(status)
+            .collect()
     }
 
-    fn with<T>(&self, key: &StreamKey, change: impl FnOnce(&mut Source) -> T) -> Result<T, Ended> {
+    /// Calls `change` with the source of a stream, unless that stream has ended.
+    fn with_source<T>(
+        &self,
+        key: &StreamKey,
+        change: impl FnOnce(&mut Source) -> T,
+    ) -> Result<T, Ended> {
         let mut leading = self.0.lock();
-        let leading = leading.as_mut().filter(|leading| leading.term == key.term);
-        let source = (leading.ok_or(Ended::NotLeader)?.sources).get_mut(&key.source);
-        let source = source.filter(|source| source.streams.contains_key(&key.id));
-        source.map(change).ok_or(Ended::Replaced)
+        let leading = leading
+            .as_mut()
+            .filter(|leading| leading.term == key.term)
+            .ok_or(Ended::NotLeader)?;
+
+        match leading.sources.get_mut(&key.source) {
+            Some(source) if source.streams.contains_key(&key.id) => Ok(change(source)),
+            _ => Err(Ended::Replaced),
+        }
     }
 }
 
@@ -262,13 +285,13 @@ impl Source {
 
     fn status(&self, now: Instant, leads_since: Instant, name: &SourceName) -> SourceStatus {
         let age = |at: Instant| now.saturating_duration_since(at);
+        let silent_since = self.healthy_at.unwrap_or(leads_since);
         let mut status = SourceStatus {
             name: name.to_string(),
-            silent_for: Some(convert::duration(age(self
-                .healthy_at
-                .unwrap_or(leads_since)))),
+            silent_for: Some(convert::duration(age(silent_since))),
             ..SourceStatus::default()
         };
+
         let mut is_healthy = false;
         for (id, stream) in &self.streams {
             if age(stream.heard_at) >= REPLACED_AFTER {
@@ -285,6 +308,8 @@ impl Source {
                 status.problem.clone_from(&stream.problem);
             }
         }
+
+        // One healthy stream is enough, so the problems of the others are not shown.
         if is_healthy {
             status.problem.clear();
         }

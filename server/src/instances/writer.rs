@@ -8,6 +8,7 @@ use std::iter;
 
 use tokio::task::coop::consume_budget;
 use tonic::Status;
+use tracing::debug;
 use trimtab_registry::command::{AdjustInstance, Command, Deregister, RegisterBatch, SetStatus};
 use trimtab_registry::instance::{LeaseKey, Ttl};
 use trimtab_registry::name::{Address, InstanceId, ServiceName};
@@ -72,25 +73,37 @@ impl InstanceWriter<'_> {
         asked: Vec<Result<RegisterBatch, Status>>,
         again: RegistersAgain,
     ) -> Result<Vec<Result<Grant, Status>>, Status> {
-        let all = asked.iter().flatten().flat_map(instances_of);
-        let addresses = Vec::from_iter(all.map(|(_, address)| address));
-        let own_hosts = OwnHosts::of(self.client, &addresses).await;
+        let addresses: Vec<&Address> = asked
+            .iter()
+            .flatten()
+            .flat_map(instances_of)
+            .map(|(_, address)| address)
+            .collect();
+        let own_hosts = OwnHosts::for_client(self.client, &addresses).await;
+
         // The check of an expired certificate must see all earlier registrations.
         if self.client.is_expired() {
             self.cluster.raft.read_barrier().await?;
         }
+
         let mut commands = Vec::with_capacity(asked.len());
         let mut ttls = Vec::with_capacity(asked.len());
-        for one in asked {
+        for request in asked {
             // Other tasks, such as those of Raft, must not wait for the whole batch.
             consume_budget().await;
-            let allowed = one.and_then(|one| self.authorize(one, &own_hosts, again));
-            ttls.push(allowed.map(|allowed| {
-                let ttl = allowed.first.ttl;
-                commands.push(allowed.into());
-                ttl
-            }));
+            let allowed = request.and_then(|request| {
+                self.log_request(&request);
+                self.authorize(request, &own_hosts, again)
+            });
+            match allowed {
+                Ok(allowed) => {
+                    ttls.push(Ok(allowed.first.ttl));
+                    commands.push(Command::from(allowed));
+                }
+                Err(refusal) => ttls.push(Err(refusal)),
+            }
         }
+
         let mut outcomes = Vec::with_capacity(commands.len());
         for part in commands.chunks(PROPOSED_TOGETHER_MAX) {
             match self.cluster.raft.propose_many(part).await {
@@ -99,8 +112,10 @@ impl InstanceWriter<'_> {
                 Err(error) => outcomes.extend(part.iter().map(|_| Err(error.clone()))),
             }
         }
+
+        // Only the entries that were allowed have an outcome.
         let mut outcomes = outcomes.into_iter();
-        let results = ttls.into_iter().map(|ttl| {
+        let grant = |ttl: Result<Ttl, Status>| -> Result<Grant, Status> {
             let ttl = ttl?;
             match outcomes.next().ok_or_else(unanswered)?? {
                 Outcome::Registered { revision, lease } => Ok(Grant {
@@ -110,8 +125,13 @@ impl InstanceWriter<'_> {
                 }),
                 other => Err(unexpected_outcome(&other)),
             }
-        });
-        Ok(results.collect())
+        };
+        let results: Vec<_> = ttls.into_iter().map(grant).collect();
+
+        for refusal in results.iter().filter_map(|result| result.as_ref().err()) {
+            debug!(client = %self.client.address, reason = refusal.message(), "registration failed");
+        }
+        Ok(results)
     }
 
     pub(crate) async fn set_status(&self, asked: SetStatus) -> Result<Revision, Status> {
@@ -153,6 +173,19 @@ impl InstanceWriter<'_> {
         Ok(())
     }
 
+    fn log_request(&self, asked: &RegisterBatch) {
+        for (instance, address) in instances_of(asked) {
+            debug!(
+                service = %asked.first.service,
+                %instance,
+                %address,
+                group = %asked.first.instance.group,
+                client = %self.client.address,
+                "registration requested"
+            );
+        }
+    }
+
     /// Checks a registration, and adds what the client has proved.
     fn authorize(
         &self,
@@ -173,8 +206,9 @@ impl InstanceWriter<'_> {
         {
             return Err(Status::resource_exhausted(reason));
         }
-        let are_own = instances_of(&asked).all(|(_, address)| own_hosts.contains(address));
-        asked.first.instance.may_take_address = are_own;
+
+        let are_on_own_host = instances_of(&asked).all(|(_, address)| own_hosts.contains(address));
+        asked.first.instance.may_take_address = are_on_own_host;
         asked.first.instance.registered_by = self.client.proven()?;
         Ok(asked)
     }
@@ -186,25 +220,28 @@ impl InstanceWriter<'_> {
         own_hosts: &OwnHosts,
         again: RegistersAgain,
     ) -> Option<&'a InstanceId> {
-        let (name, group) = (&asked.first.service, &asked.first.instance.group);
+        let name = &asked.first.service;
+        let group = &asked.first.instance.group;
         let registry = self.cluster.raft.registry();
+
         let is_same = |id, address| {
             let old = registry
                 .service(name)
                 .and_then(|service| service.instance(id));
-            let new = Registered::asked(&asked.first, id, address);
+            let new = Registered::from_request(&asked.first, id, address);
             match (again, old) {
                 (RegistersAgain::AfterLostData, _) => true,
                 (RegistersAgain::ForEachStatus, _) if !own_hosts.contains(address) => false,
                 (_, None) => self.instances.keepalives.has_expired(&new),
                 (RegistersAgain::AfterLostLease, Some(old)) => {
-                    old.suspect_since().is_some() && Registered::of(name, old) == new
+                    old.suspect_since().is_some() && Registered::from_instance(name, old) == new
                 }
                 (RegistersAgain::ForEachStatus, Some(old)) => {
                     old.address() == address && old.group() == group
                 }
             }
         };
+
         instances_of(asked).find_map(|(id, address)| (!is_same(id, address)).then_some(id))
     }
 
@@ -212,13 +249,14 @@ impl InstanceWriter<'_> {
     /// also be on its own host.
     async fn require_instance(&self, service: &ServiceName, id: &InstanceId) -> Result<(), Status> {
         self.client.require_service(service)?;
+
         let address = || {
             let registry = self.cluster.raft.registry();
             Some(registry.service(service)?.instance(id)?.address().clone())
         };
         if self.client.is_expired()
             && let Some(address) = address()
-            && !OwnHosts::of(self.client, &[&address])
+            && !OwnHosts::for_client(self.client, &[&address])
                 .await
                 .contains(&address)
         {

@@ -4,6 +4,7 @@
 //! passes its changes to the timeline and to the webhook.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, Severity};
@@ -29,7 +30,7 @@ pub(crate) struct AlarmTracker {
 struct Raised {
     /// `None`: it began before the first update.
     since_ms: Option<u64>,
-    /// As it was when it began.
+    /// The alarm as it was when it began.
     alarm: Alarm,
 }
 
@@ -50,13 +51,17 @@ pub(crate) struct AlarmChange {
 }
 
 impl AlarmKey {
-    pub(crate) fn of(alarm: &Alarm) -> AlarmKey {
+    pub(crate) fn new(alarm: &Alarm) -> AlarmKey {
         // A critical alarm is about a whole service. It continues when it names another group.
         let is_of_group = alarm.severity() != Severity::Critical;
         AlarmKey {
             service: alarm.service.clone(),
             kind: alarm.kind,
-            group: String::from_iter(is_of_group.then_some(alarm.group.as_str())),
+            group: if is_of_group {
+                alarm.group.clone()
+            } else {
+                String::new()
+            },
             replica_id: alarm.replica_id,
         }
     }
@@ -69,29 +74,32 @@ impl AlarmTracker {
         now_ms: u64,
         alarms: impl IntoIterator<Item = &'a Alarm>,
     ) -> Vec<(Change, Alarm)> {
-        let since_ms = self.raised.is_some().then_some(now_ms);
+        let (new_change, since_ms) = match self.raised {
+            Some(_) => (Change::Began, Some(now_ms)),
+            None => (Change::Found, None),
+        };
         let mut before = self.raised.take().unwrap_or_default();
         let raised = self.raised.insert(BTreeMap::new());
+
         let mut changes = Vec::new();
         for alarm in alarms {
-            raised.entry(AlarmKey::of(alarm)).or_insert_with_key(|key| {
-                before.remove(key).unwrap_or_else(|| {
-                    changes.push((
-                        since_ms.map_or(Change::Found, |_| Change::Began),
-                        alarm.clone(),
-                    ));
-                    Raised {
-                        since_ms,
-                        alarm: alarm.clone(),
-                    }
-                })
-            });
+            let Entry::Vacant(entry) = raised.entry(AlarmKey::new(alarm)) else {
+                continue;
+            };
+            if let Some(continued) = before.remove(entry.key()) {
+                entry.insert(continued);
+            } else {
+                changes.push((new_change, alarm.clone()));
+                entry.insert(Raised {
+                    since_ms,
+                    alarm: alarm.clone(),
+                });
+            }
         }
-        changes.extend(
-            before
-                .into_values()
-                .map(|ended| (Change::Ended, ended.alarm)),
-        );
+
+        for ended in before.into_values() {
+            changes.push((Change::Ended, ended.alarm));
+        }
         changes
     }
 
@@ -126,7 +134,7 @@ impl AlarmTracker {
     /// Sets `since` of the alarms that have none, if this tracker has seen them begin.
     pub(crate) fn add_start_times(&self, alarms: &mut [Alarm]) {
         for alarm in alarms {
-            let seen = || self.raised.as_ref()?.get(&AlarmKey::of(alarm))?.since_ms;
+            let seen = || self.raised.as_ref()?.get(&AlarmKey::new(alarm))?.since_ms;
             alarm.since = alarm.since.or_else(|| seen().map(convert::timestamp));
         }
     }

@@ -49,7 +49,7 @@ fn alarm(kind: AlarmKind, message: impl Into<String>) -> Alarm {
 }
 
 /// Creates an alarm about one replica.
-pub(crate) fn of_replica(replica_id: u64, kind: AlarmKind, message: impl Into<String>) -> Alarm {
+pub(crate) fn replica_alarm(replica_id: u64, kind: AlarmKind, message: impl Into<String>) -> Alarm {
     Alarm {
         replica_id,
         ..alarm(kind, message)

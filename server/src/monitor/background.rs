@@ -1,6 +1,7 @@
 //! What a replica records in the background: the last description of all services, the times of
 //! alarms, and the calls of the last hour. The console and the metrics share it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,18 +30,31 @@ use crate::monitor::cluster_status::own_status;
 use crate::monitor::overview::RegistryStatus;
 use crate::wall_clock;
 
-/// The minimum time between two gatherings of the status without a viewer, and the time for each
-/// service.
-const IDLE_PACE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(2));
+/// The pace while nobody views the status.
+const IDLE_PACE: Pace = Pace {
+    minimum: Duration::from_secs(5),
+    per_service: Duration::from_millis(2),
+};
 
-/// The same with viewers. The pause grows with the work, so that writes still get time.
-const VIEWED_PACE: (Duration, Duration) = (Duration::from_millis(150), Duration::from_micros(400));
+/// The pace while the status has viewers.
+const VIEWED_PACE: Pace = Pace {
+    minimum: Duration::from_millis(150),
+    per_service: Duration::from_micros(400),
+};
 
 /// How often alarms about certificates are logged.
 const LOG_ALARMS_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Half of the shortest period of the history.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time between two gatherings of the status. It grows with the number of services, so that
+/// writes still get time.
+#[derive(Clone, Copy, Default)]
+struct Pace {
+    minimum: Duration,
+    per_service: Duration,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Recorded {
@@ -85,6 +99,7 @@ impl Monitor {
             .raft
             .wait_for_health(|health| health.has_caught_up)
             .await;
+
         self.timeline.start();
         loop {
             // An error means that the replica is stopping.
@@ -106,6 +121,7 @@ impl Monitor {
                 .poll_load(None, TablePeriod::Unspecified, LOAD_TIMEOUT)
                 .await;
             poll.forget_idle_replicas(|replica| self.callers.poller.was_serving(replica));
+
             let registry = self.cluster.raft.registry();
             let period = {
                 let mut history = self.recorded.load.lock();
@@ -114,6 +130,7 @@ impl Monitor {
                 history.period()
             };
             drop(registry);
+
             sleep(period).await;
         }
     }
@@ -122,8 +139,8 @@ impl Monitor {
     pub(super) async fn log_certificate_alarms(self: Arc<Self>) {
         loop {
             let status = own_status(&self).await;
-            let of_clients = certificates::of_replicas(&[status], credentials::now());
-            for alarm in certificates::of_own_files(&self)
+            let of_clients = certificates::cluster_alarms(&[status], credentials::now());
+            for alarm in certificates::file_alarms(&self)
                 .into_iter()
                 .chain(of_clients)
             {
@@ -145,13 +162,10 @@ impl Monitor {
 
     /// A status that began after this call. Requests that wait at the same time share it.
     pub(crate) async fn new_status(&self) -> Result<Arc<RegistryStatus>, Status> {
-        self.status_at_pace((Duration::ZERO, Duration::ZERO)).await
+        self.status_at_pace(Pace::default()).await
     }
 
-    async fn status_at_pace(
-        &self,
-        pace: (Duration, Duration),
-    ) -> Result<Arc<RegistryStatus>, Status> {
+    async fn status_at_pace(&self, pace: Pace) -> Result<Arc<RegistryStatus>, Status> {
         let asked = Instant::now();
         let _gathering = self.recorded.gathering.lock().await;
         if let Some(last) = self.last_status()
@@ -159,12 +173,14 @@ impl Monitor {
         {
             return Ok(last);
         }
+
         let mut status = self.gather_status().await?;
         let mut tracker = self.recorded.alarms.lock();
         let changes = tracker.update(status.at_ms, status.all_alarms());
         for service in &mut status.services {
             tracker.add_start_times(&mut service.alarms);
         }
+
         self.publish_failing(&status);
         let status = Arc::new(status);
         self.recorded.status.store(Some(Arc::clone(&status)));
@@ -183,6 +199,7 @@ impl Monitor {
             .subscribers
             .lock()
             .retain(|subscriber| subscriber.send(changed.clone()).is_ok());
+
         let kind = match changed.change {
             Change::Found => return,
             Change::Began => TimelineKind::AlarmBegan,
@@ -218,14 +235,18 @@ impl Monitor {
         use AlarmKind::{CallsFail, InstanceFails, ReleaseFails};
         let is_about_calls =
             |alarm: &Alarm| matches!(alarm.kind(), CallsFail | ReleaseFails | InstanceFails);
-        let services = status.services.iter();
-        let failing = services.filter(|service| service.alarms.iter().any(is_about_calls));
-        let failing = Arc::new(
-            failing
-                .flat_map(|service| ServiceName::parse(&service.service))
-                .collect(),
-        );
-        (self.failing).send_if_modified(|known| std::mem::replace(known, failing) != *known);
+        let failing: BTreeSet<ServiceName> = status
+            .services
+            .iter()
+            .filter(|service| service.alarms.iter().any(is_about_calls))
+            .flat_map(|service| ServiceName::parse(&service.service))
+            .collect();
+
+        self.failing.send_if_modified(|known| {
+            let has_changed = **known != failing;
+            *known = Arc::new(failing);
+            has_changed
+        });
     }
 
     /// Sets `since` of the alarms whose start this replica has seen.
@@ -269,6 +290,9 @@ impl Monitor {
     }
 }
 
-fn next_status(last: &RegistryStatus, (minimum, per_service): (Duration, Duration)) -> Instant {
-    last.began + minimum.max(per_service * last.services.len() as u32)
+fn next_status(last: &RegistryStatus, pace: Pace) -> Instant {
+    last.began
+        + pace
+            .minimum
+            .max(pace.per_service * last.services.len() as u32)
 }

@@ -13,14 +13,18 @@ const LISTED_MAX: usize = 1_000;
 impl Monitor {
     pub(crate) async fn list_callers(&self, service: &ServiceName) -> Result<CallerList, Status> {
         self.cluster.require_caught_up()?;
+
         let route_revision = self.callers.applied_view(service)?.route_revision.0;
         let services = std::slice::from_ref(service);
         let cluster = self.callers.ack_collector.collect(services).await;
         let changes = self.stored(service).await.changes;
+
         let _describing = self.describing.lock().await;
         let acks = cluster.acks(services, route_revision);
-        let named = (cluster.callers_of(service)).filter(|caller| !caller.caller_id.is_empty());
-        let mut named: Vec<_> = named.collect();
+        let mut named: Vec<_> = cluster
+            .callers_of(service)
+            .filter(|caller| !caller.caller_id.is_empty())
+            .collect();
         named.sort_by_key(|&caller| (caller.revision.min(route_revision), &caller.name));
         let callers = named
             .into_iter()
@@ -37,6 +41,7 @@ impl Monitor {
                 behind_for: behind_for(caller.revision, &changes).map(convert::duration),
                 refusal: caller.refusal.clone(),
             });
+
         Ok(CallerList {
             callers: callers.collect(),
             total: acks.callers as u32,

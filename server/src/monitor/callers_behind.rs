@@ -15,8 +15,8 @@ const LISTED_MAX: usize = 100;
 /// confirmed nothing yet.
 pub(crate) type Behind<'a> = (&'a CallerAck, Option<Duration>);
 
-/// Callers that use an older route, the latest first. `changes` has the route revisions and their
-/// age.
+/// Callers that use an older route, the most overdue first. `changes` has the route revisions and
+/// their age.
 pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Behind<'a>> {
     let laggards = acks.laggards.iter();
     let mut behind: Vec<Behind<'_>> = laggards
@@ -28,9 +28,14 @@ pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Behin
 
 /// The age of the first of `changes` after the revision that a caller has confirmed.
 pub(super) fn behind_for(confirmed: u64, changes: &[(u64, Duration)]) -> Option<Duration> {
+    // A caller that has confirmed nothing is only new.
+    if confirmed == 0 {
+        return None;
+    }
+
     let missed = changes.iter().filter(|(at, _)| *at > confirmed);
-    let first = missed.min_by_key(|(at, _)| *at);
-    first.filter(|_| confirmed > 0).map(|(_, age)| *age)
+    let (_, age) = missed.min_by_key(|(at, _)| *at)?;
+    Some(*age)
 }
 
 pub(crate) fn messages(behind: &[Behind<'_>]) -> Vec<CallerBehind> {

@@ -16,20 +16,23 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
     let tls = monitor.net.tls.as_deref()?;
     let credentials = &tls.credentials;
     let loaded = credentials.current();
+
     let mut clients = Clients::new();
     for client in monitor.net.connections.clients() {
         let Some(certificate) = &client.certificate else {
             continue;
         };
-        let own = || (String::new(), certificate.not_after);
+        let presented = || (String::new(), certificate.not_after);
         let served = client.served_certificate();
-        if let Some((served_by, ends)) = served.or_else(|| client.needs_certificate().then(own)) {
+        if let Some((served_by, ends)) =
+            served.or_else(|| client.needs_certificate().then(presented))
+        {
             let identity = certificate.identity.to_string();
-            add_own(&mut clients, identity, ends, false, served_by);
+            add_local(&mut clients, identity, ends, false, served_by);
         }
     }
     for (identity, ended) in credentials.expired_clients() {
-        add_own(
+        add_local(
             &mut clients,
             identity.to_string(),
             ended,
@@ -37,6 +40,7 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
             String::new(),
         );
     }
+
     let mut ca_keys: Vec<u32> = loaded.ca_keys().map(crc32fast::hash).collect();
     ca_keys.sort_unstable();
     Some(CertificateStatus {
@@ -54,24 +58,33 @@ pub(super) fn ending_clients(replicas: &[ReplicaStatus]) -> Vec<EndingCertificat
     for client in statuses.flat_map(|status| &status.clients) {
         add(&mut clients, client.clone());
     }
+
     let mut clients: Vec<EndingCertificate> = clients.into_values().collect();
     clients.sort_by_key(|client| client.ends);
     clients
 }
 
-/// Certificates by identity, by whether they are refused, and by whether instances serve them.
-type Clients = BTreeMap<(String, bool, bool), EndingCertificate>;
+type Clients = BTreeMap<ClientKey, EndingCertificate>;
 
-fn key(client: &EndingCertificate) -> (String, bool, bool) {
-    (
-        client.identity.clone(),
-        client.refused,
-        !client.served_by.is_empty(),
-    )
+/// Certificates with the same key are reported together.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct ClientKey {
+    identity: String,
+    is_refused: bool,
+    /// Whether an instance serves the certificate.
+    is_served: bool,
+}
+
+fn key(client: &EndingCertificate) -> ClientKey {
+    ClientKey {
+        identity: client.identity.clone(),
+        is_refused: client.refused,
+        is_served: !client.served_by.is_empty(),
+    }
 }
 
 /// Adds a connection of a client, or a refused client.
-fn add_own(clients: &mut Clients, identity: String, ends: u64, refused: bool, served_by: String) {
+fn add_local(clients: &mut Clients, identity: String, ends: u64, refused: bool, served_by: String) {
     let client = EndingCertificate {
         identity,
         ends,
@@ -91,7 +104,8 @@ fn add(clients: &mut Clients, client: EndingCertificate) {
             let known = known.get_mut();
             known.connections = known.connections.saturating_add(client.connections);
             if client.ends < known.ends {
-                (known.ends, known.served_by) = (client.ends, client.served_by);
+                known.ends = client.ends;
+                known.served_by = client.served_by;
             }
         }
         Entry::Vacant(entry) => {

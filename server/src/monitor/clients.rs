@@ -19,17 +19,19 @@ const CLIENTS_MAX: usize = 10_000;
 impl Monitor {
     /// The clients of all replicas that answer.
     pub(crate) async fn list_clients(&self, request: ListClientsRequest) -> ListClientsResponse {
-        of_all(self, request.plain_text_only).await
+        list_all(self, request.plain_text_only).await
     }
 }
 
 /// The clients of this replica. Connections of one client with the same use are added.
-pub(crate) fn own(monitor: &Monitor, plain_text_only: bool) -> ListOwnClientsResponse {
+pub(crate) fn list_local(monitor: &Monitor, plain_text_only: bool) -> ListOwnClientsResponse {
     let connections = &monitor.net.connections;
     let mut clients: BTreeMap<(String, Vec<String>), ConnectedClient> = BTreeMap::new();
     let mut omitted = 0;
-    let connected = connections.clients().into_iter();
-    let connected = connected
+
+    let connected = connections
+        .clients()
+        .into_iter()
         .map(|client| message(&client))
         .filter(|client| !client.uses.is_empty());
     let past = connections.past_clients().into_iter().map(past);
@@ -37,6 +39,7 @@ pub(crate) fn own(monitor: &Monitor, plain_text_only: bool) -> ListOwnClientsRes
         if plain_text_only && !client.is_plain_text {
             continue;
         }
+
         let name = match client.identity.as_str() {
             "" => client.address.clone(),
             identity => identity.to_owned(),
@@ -54,6 +57,7 @@ pub(crate) fn own(monitor: &Monitor, plain_text_only: bool) -> ListOwnClientsRes
             }
         }
     }
+
     let replica_id = monitor.cluster.id;
     let clients = clients.into_values();
     ListOwnClientsResponse {
@@ -102,7 +106,7 @@ fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> Con
 }
 
 /// The clients of all replicas.
-pub(crate) async fn of_all(monitor: &Monitor, plain_text_only: bool) -> ListClientsResponse {
+pub(crate) async fn list_all(monitor: &Monitor, plain_text_only: bool) -> ListClientsResponse {
     let others = monitor.cluster.peers.ids();
     let asked = others.iter().map(|id| async move {
         let request = ListOwnClientsRequest { plain_text_only };
@@ -113,18 +117,21 @@ pub(crate) async fn of_all(monitor: &Monitor, plain_text_only: bool) -> ListClie
             .await;
         answer.map_err(|_| *id)
     });
-    let mut all = ListClientsResponse::default();
+
+    let mut merged = ListClientsResponse::default();
     let answers = join_all(asked).await.into_iter();
-    for answer in answers.chain([Ok(own(monitor, plain_text_only))]) {
+    for answer in answers.chain([Ok(list_local(monitor, plain_text_only))]) {
         match answer {
             Ok(answer) => {
-                all.clients.extend(answer.clients);
-                all.omitted += answer.omitted;
+                merged.clients.extend(answer.clients);
+                merged.omitted += answer.omitted;
             }
-            Err(replica) => all.unreachable_replicas.push(replica),
+            Err(replica) => merged.unreachable_replicas.push(replica),
         }
     }
-    all.clients
+
+    merged
+        .clients
         .sort_by(|a, b| (&a.identity, &a.address).cmp(&(&b.identity, &b.address)));
-    all
+    merged
 }

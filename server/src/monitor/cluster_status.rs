@@ -21,34 +21,13 @@ impl Monitor {
     pub(crate) async fn cluster_status(&self) -> StatusResponse {
         let possibly_stale = self.cluster.possibly_stale();
         let consensus = self.cluster.raft.status().borrow().clone();
+
         let others = self.cluster.peers.ids();
-        let asked = others.iter().map(|id| async move {
-            let (mut status, alarms) = match self
-                .cluster
-                .peers
-                .ask(*id, SHORT_TIMEOUT, &ReplicaStatusRequest {})
-                .await
-            {
-                Ok(answer) => (answer.status.unwrap_or_default(), answer.alarms),
-                Err(error) => {
-                    let unreachable = ReplicaStatus {
-                        id: *id,
-                        error: match failure_of(self, *id) {
-                            Some(failure) => format!("{error}. Its last error: {failure}"),
-                            None => error.to_string(),
-                        },
-                        ..ReplicaStatus::default()
-                    };
-                    (unreachable, Vec::new())
-                }
-            };
-            if let Some(address) = self.cluster.peers.address(*id) {
-                status.address = address;
-            }
-            (status, alarms)
-        });
-        let (mut replicas, of_others): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
+        let asked = others.iter().map(|id| self.peer_status(*id));
+        let (mut replicas, peer_alarms): (Vec<_>, Vec<_>) =
+            join_all(asked).await.into_iter().unzip();
         replicas.push(own_status(self).await);
+
         let committed = replicas.iter().map(|replica| replica.commit_index).max();
         for replica in &mut replicas {
             replica.is_learner = consensus.members.is_learner(replica.id);
@@ -57,11 +36,17 @@ impl Monitor {
             }
         }
         replicas.sort_by_key(|replica| replica.id);
+
         let mut alarms = alarms_of(self, &replicas);
-        alarms.extend(of_others.into_iter().flatten());
+        alarms.extend(peer_alarms.into_iter().flatten());
         alarms::sort(&mut alarms);
+
         let other_leader = self_declared_leader(&replicas);
-        let known_leader = consensus.leader().filter(|_| self.cluster.raft.can_serve());
+        let known_leader = if self.cluster.raft.can_serve() {
+            consensus.leader()
+        } else {
+            None
+        };
         let registry = self.cluster.raft.registry();
         StatusResponse {
             leader_id: known_leader.or(other_leader).unwrap_or_default(),
@@ -76,6 +61,32 @@ impl Monitor {
                 .map(|change| convert::cluster_change(change))
                 .collect(),
         }
+    }
+
+    /// Asks another replica for its status and its local alarms.
+    async fn peer_status(&self, id: u64) -> (ReplicaStatus, Vec<Alarm>) {
+        let peers = &self.cluster.peers;
+        let (mut status, alarms) =
+            match peers.ask(id, SHORT_TIMEOUT, &ReplicaStatusRequest {}).await {
+                Ok(answer) => (answer.status.unwrap_or_default(), answer.alarms),
+                Err(error) => {
+                    let error = match failure_of(self, id) {
+                        Some(failure) => format!("{error}. Its last error: {failure}"),
+                        None => error.to_string(),
+                    };
+                    let unreachable = ReplicaStatus {
+                        id,
+                        error,
+                        ..ReplicaStatus::default()
+                    };
+                    (unreachable, Vec::new())
+                }
+            };
+
+        if let Some(address) = peers.address(id) {
+            status.address = address;
+        }
+        (status, alarms)
     }
 
     /// Identifies this replica without asking another one.
@@ -99,7 +110,7 @@ pub(crate) fn alarms_of(monitor: &Monitor, replicas: &[ReplicaStatus]) -> Vec<Al
 /// The status of this replica.
 pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
     let status = monitor.cluster.raft.status().borrow().clone();
-    let address = monitor.cluster.peers.own().contact.address.clone();
+    let address = monitor.cluster.peers.local().contact.address.clone();
     let counts = monitor.cluster.raft.read(|registry| {
         let instances = registry.services().map(|service| service.instances().len());
         (registry.services().len(), instances.sum::<usize>())
@@ -107,14 +118,14 @@ pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
     let (services, instances) = counts.await.unwrap_or_default();
     let (leases, suspect) = monitor.instances.lessor.lock().counts();
     let space = monitor.cluster.disk.measure().await;
+
     let advertised = |listener: Option<SocketAddr>| {
         listener.map(|listener| advertised_address(listener, &address))
     };
-    let (xds_address, dns_address, http_address) = (
-        advertised(monitor.net.listeners.xds),
-        advertised(monitor.net.listeners.dns),
-        advertised(monitor.net.listeners.http),
-    );
+    let xds_address = advertised(monitor.net.listeners.xds);
+    let dns_address = advertised(monitor.net.listeners.dns);
+    let http_address = advertised(monitor.net.listeners.http);
+
     ReplicaStatus {
         id: status.id,
         address,
@@ -139,7 +150,7 @@ pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
         halted: status.halted.unwrap_or_default(),
         leases: leases as u64,
         suspect: suspect as u64,
-        mass_expiries: mass_expiry::own(monitor),
+        mass_expiries: mass_expiry::delayed_removals(monitor),
         snapshot_time: status.snapshot_time.map(Into::into),
         snapshot_bytes: status.snapshot_bytes,
         data_bytes: space.data_bytes,

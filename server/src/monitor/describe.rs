@@ -60,7 +60,7 @@ pub(super) enum ServiceState {
 }
 
 impl ServiceState {
-    pub(super) fn of(service: &Service) -> ServiceState {
+    pub(super) fn new(service: &Service) -> ServiceState {
         match service.view() {
             Some(view) => ServiceState::Routed(view),
             None => ServiceState::Unrouted(service.revision().0, service.tally()),
@@ -75,8 +75,10 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
         state,
         details,
     } = service;
+
     let mut rejecting = lists::third_party_callers(name, &facts.callers);
     rejecting.retain(|caller| !caller.refusal.is_empty());
+
     // The replicas have either counted the callers or listed them, so one of the two parts is 0.
     let mut count = facts.callers.count(name);
     count.callers += facts.acks.callers;
@@ -88,33 +90,31 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
             caller.revision,
         );
     }
+
     let callers = CallerFacts {
         count,
         behind: &callers_behind::list(&facts.acks, &details.stored.changes),
         rejection: rejecting.first().copied(),
     };
 
-    service_health::sum_up(match state {
+    let described = match state {
         ServiceState::Routed(view) => {
             let mut described = routed(view, facts.load.of(name), details, &callers);
-            let sources = facts
-                .registry
-                .allowed_in(name)
-                .iter()
-                .map(|from| &from.source);
-            described.alarms.extend(
-                sources
-                    .filter(|source| source.is_link())
-                    .filter_map(|link| {
-                        alarms::failover::broken(view, link, &facts.of_replicas.silent_sources)
-                    }),
-            );
+            let silent = &facts.of_replicas.silent_sources;
+            for from in facts.registry.allowed_in(name) {
+                if from.source.is_link() {
+                    described
+                        .alarms
+                        .extend(alarms::failover::broken(view, &from.source, silent));
+                }
+            }
             described
         }
         ServiceState::Unrouted(revision, groups) => {
             unrouted(name, *revision, groups, &details.stored, &callers.count)
         }
-    })
+    };
+    service_health::sum_up(described)
 }
 
 fn routed(
@@ -123,12 +123,14 @@ fn routed(
     details: &ServiceDetails,
     callers: &CallerFacts<'_>,
 ) -> DescribeResponse {
-    let (loads, is_scraped) = (load.shown(), load.is_scraped());
+    let loads = load.shown();
+    let is_scraped = load.is_scraped();
     let load_of = |group: &GroupName| {
         let load = loads.get(&Some(group.clone()));
         load.copied().unwrap_or_default()
     };
     let is_settled = details.settles_within.is_zero();
+
     let groups = view.groups.iter();
     let by_weight = |group: &GroupName| {
         if is_scraped {
@@ -137,15 +139,17 @@ fn routed(
             load.by_weight(&Some(group.clone()), |load| load.calls)
         }
     };
-    // u128, because a caller can report huge counts.
+    // The sum is a u128, because a caller can report huge counts.
     let calls_in_all: u128 = groups
         .clone()
         .map(|(group, _)| u128::from(by_weight(group)))
         .sum();
+
     let mut tallies: BTreeMap<&GroupName, Tally> = BTreeMap::new();
     for instance in view.instances.iter() {
         tallies.entry(instance.group()).or_default().count(instance);
     }
+
     let groups = groups.map(|(group, state)| {
         let tally = tallies.get(group).copied().unwrap_or_default();
         let state = if details.stored.retiring.contains(group) {
@@ -158,11 +162,13 @@ fn routed(
         if is_scraped {
             status.latency_estimate = mean_latency(&load_of(group), true);
         }
-        let share = (u128::from(by_weight(group)) * u128::from(WHOLE)).checked_div(calls_in_all);
-        let share = share.and_then(|share| u32::try_from(share).ok());
+
+        let share = (u128::from(by_weight(group)) * u128::from(WHOLE))
+            .checked_div(calls_in_all)
+            .and_then(|share| u32::try_from(share).ok());
         GroupStatus {
             direct_calls: status.calls.saturating_sub(by_weight(group)),
-            observed_basis_points: share.filter(|_| is_settled),
+            observed_basis_points: if is_settled { share } else { None },
             gone_for: details
                 .stored
                 .gone
@@ -173,8 +179,9 @@ fn routed(
         }
     });
     let groups: Vec<GroupStatus> = groups.collect();
+
     let alarms = alarms::service::alarms(view, &groups, load, details, callers);
-    let requests: Rate = loads.values().map(Rate::of_requests).sum();
+    let requests: Rate = loads.values().map(Rate::from_requests).sum();
     DescribeResponse {
         totals: Some(ServiceTotals {
             calls: requests.calls,
@@ -221,7 +228,7 @@ fn unrouted(
         revision,
         groups: groups.collect(),
         callers: callers.callers as u32,
-        alarms: Vec::from_iter(outage),
+        alarms: outage.into_iter().collect(),
         ..DescribeResponse::default()
     }
 }

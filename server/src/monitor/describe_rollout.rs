@@ -22,15 +22,8 @@ pub(crate) fn describe(
     current: Option<RolloutCheckpoint>,
     only: Option<&ServiceName>,
 ) -> v1::Rollout {
-    let current = current.filter(|_| rollout.is_open());
-    let mut checkpoint = current.unwrap_or_else(|| stored_checkpoint(rollout));
-    // An operator's end stores no checkpoint, so the values could be a minute old.
-    let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
-    if checkpoint.step != rollout.position() || is_ended_by_operator && rollout.state != State::Done
-    {
-        (checkpoint.intervals, checkpoint.elapsed_intervals) = (0, 0);
-        checkpoint.waits_for = None;
-    }
+    let checkpoint = shown_checkpoint(rollout, current);
+
     let analysis = |service: &ServiceCheckpoint| match rollout.state {
         State::Done => service.bake.clone(),
         _ => service
@@ -38,23 +31,34 @@ pub(crate) fn describe(
             .clone()
             .filter(|analysis| checkpoint.elapsed_intervals > 0 && !analysis.signals.is_empty()),
     };
-    let canaries = rollout.canaries.iter().enumerate();
-    let canaries = canaries.filter(|(_, canary)| only.is_none_or(|only| *only == canary.service));
+    let canaries = rollout
+        .canaries
+        .iter()
+        .enumerate()
+        .filter(|(_, canary)| only.is_none_or(|only| *only == canary.service));
     let targets = canaries.clone().map(|(index, canary)| RolloutTarget {
         analysis: checkpoint.services.get(index).and_then(analysis),
         ..target(registry, canary)
     });
-    let warnings = canaries.filter_map(|(_, canary)| few_instances(registry, canary));
+
     let plan = &rollout.plan;
-    let warnings = warnings.chain(short_interval_warning(plan));
+    let mut warnings = Vec::new();
+    if rollout.is_live() {
+        warnings.extend(canaries.filter_map(|(_, canary)| few_instances(registry, canary)));
+        warnings.extend(short_interval_warning(plan));
+    }
+
     let time = |intervals: u32| interval(plan).saturating_mul(intervals);
-    let step_time = |step| convert::duration(time(Step::of(plan, step).intervals));
-    let teardown_after = plan
-        .teardown_after_seconds
-        .filter(|_| rollout.awaits_teardown);
+    let step_time = |step| convert::duration(time(Step::new(plan, step).intervals));
+    let teardown_after = if rollout.awaits_teardown {
+        plan.teardown_after_seconds
+    } else {
+        None
+    };
     let teardown_in = teardown_after.map(|seconds| {
         Duration::from_secs(seconds.into()).saturating_sub(time(checkpoint.elapsed_intervals))
     });
+
     let (cause, message) = explanation(rollout, &checkpoint);
     v1::Rollout {
         id: rollout.id.0,
@@ -80,16 +84,32 @@ pub(crate) fn describe(
         check_output: rollout.check_output.clone(),
         route_revision: rollout.route_revision.0,
         teardown_in: teardown_in.map(convert::duration),
-        warnings: warnings.filter(|_| rollout.is_live()).collect(),
+        warnings,
     }
+}
+
+/// Selects the checkpoint whose values are shown, and clears those that are out of date.
+fn shown_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> RolloutCheckpoint {
+    let mut checkpoint = match current {
+        Some(current) if rollout.is_open() => current,
+        _ => stored_checkpoint(rollout),
+    };
+
+    // An operator's end stores no checkpoint, so the values could be a minute old.
+    let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
+    let is_of_other_step = checkpoint.step != rollout.position();
+    if is_of_other_step || (is_ended_by_operator && rollout.state != State::Done) {
+        checkpoint.intervals = 0;
+        checkpoint.elapsed_intervals = 0;
+        checkpoint.waits_for = None;
+    }
+    checkpoint
 }
 
 /// The cause and the message. The checkpoint has newer numbers than the replicated state.
 fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::RolloutCause, String) {
-    let (cause, message) = (
-        cause_to_wire(rollout.finding.cause),
-        &rollout.finding.message,
-    );
+    let cause = cause_to_wire(rollout.finding.cause);
+    let message = &rollout.finding.message;
     let Some(waits_for) = &checkpoint.waits_for else {
         // The reason for a step back is out of date when the new step has values.
         if rollout.state == State::Progressing && checkpoint.elapsed_intervals > 0 {
@@ -97,6 +117,7 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
         }
         return (cause, message.clone());
     };
+
     let newer = &waits_for.message;
     match rollout.state {
         State::Starting | State::Progressing | State::Held => (waits_for.cause(), newer.clone()),

@@ -40,6 +40,16 @@ enum Scope {
     Page { after: String, limit: usize },
 }
 
+/// The services of a scope at one revision. The lists have the same order.
+#[derive(Default)]
+struct Selected {
+    registry: Registry,
+    names: Vec<ServiceName>,
+    /// The revision of each route.
+    revisions: Vec<u64>,
+    states: Vec<(ServiceState, StoredState)>,
+}
+
 impl Monitor {
     /// Describes one service, with its instances and callers.
     ///
@@ -61,6 +71,7 @@ impl Monitor {
         else {
             return Err(self.cluster.unknown_service(&name));
         };
+
         let mut described = describe(service, &facts);
         lists::add(&mut described, view, details, &facts, |caller| {
             self.callers.part_of(caller)
@@ -73,8 +84,8 @@ impl Monitor {
             status.streams_end_within = left.map(convert::duration);
         }
 
-        let own = alarms::replica::for_services(self, facts.possibly_stale);
-        described.alarms.splice(0..0, own);
+        let replica_alarms = alarms::replica::for_services(self, facts.possibly_stale);
+        described.alarms.splice(0..0, replica_alarms);
         // Without a quorum, one alarm about that is enough.
         if !facts.possibly_stale {
             described.warnings = facts.acks.warnings().collect();
@@ -85,7 +96,7 @@ impl Monitor {
         let silent = &facts.of_replicas.silent_sources;
         described
             .alarms
-            .extend(alarms::sources::of_service(view, silent, facts.now_ms));
+            .extend(alarms::sources::service_alarms(view, silent, facts.now_ms));
         alarms::sort(&mut described.alarms);
         drop(describing);
 
@@ -186,21 +197,18 @@ impl Monitor {
     /// For a single service, this also takes the lock `describing` when the replicas have answered.
     async fn gather(&self, scope: Scope) -> Result<(Facts, Option<MutexGuard<'_, ()>>), Status> {
         self.cluster.require_caught_up()?;
-        let (possibly_stale, now_ms) = (self.cluster.possibly_stale(), wall_clock::now_ms());
+        let possibly_stale = self.cluster.possibly_stale();
+        let now_ms = wall_clock::now_ms();
+
         let selection = scope.clone();
         // All reads use one copy, so that a route and its rollout are those of one revision.
-        let read = move |registry: &Registry| {
-            let rows = selection.services(registry).into_iter().map(|service| {
-                let stored = StoredState::of(registry, service.name(), now_ms);
-                (
-                    service.name().clone(),
-                    service.route_revision().0,
-                    (ServiceState::of(service), stored),
-                )
-            });
-            (registry.clone(), rows.collect::<(Vec<_>, Vec<_>, Vec<_>)>())
-        };
-        let (registry, (names, revisions, states)) = self.cluster.raft.read(read).await?;
+        let read = move |registry: &Registry| Selected::read(registry, &selection, now_ms);
+        let Selected {
+            registry,
+            names,
+            revisions,
+            states,
+        } = self.cluster.raft.read(read).await?;
 
         let (table, with_certificates) = match &scope {
             Scope::One(name) if names.is_empty() => return Err(self.cluster.unknown_service(name)),
@@ -208,7 +216,8 @@ impl Monitor {
             // The check of certificates is slow with many clients, so only the first page has it.
             Scope::Page { after, .. } => (TablePeriod::Unspecified, after.is_empty()),
         };
-        let (collector, first_revision) = (&self.callers.ack_collector, revisions.first().copied());
+        let collector = &self.callers.ack_collector;
+        let first_revision = revisions.first().copied();
         let callers_and_rollout = async {
             match &scope {
                 Scope::One(name) => tokio::join!(
@@ -230,6 +239,7 @@ impl Monitor {
         };
         // A page lists no callers, so only the revision of a single service matters here.
         let acks = callers.acks(&names, first_revision.unwrap_or(0));
+
         let mut expiries: HashMap<&str, Vec<MassExpiry>> = HashMap::new();
         for expiry in &of_replicas.mass_expiries {
             expiries
@@ -249,6 +259,7 @@ impl Monitor {
                     details,
                 }
             });
+
         let facts = Facts {
             services: services.collect(),
             registry,
@@ -273,16 +284,33 @@ impl Monitor {
 
     /// The parts of a service's state that are not in its view.
     pub(super) async fn stored(&self, service: &ServiceName) -> StoredState {
-        let (name, now_ms) = (service.clone(), wall_clock::now_ms());
-        let read = move |registry: &Registry| StoredState::of(registry, &name, now_ms);
+        let name = service.clone();
+        let now_ms = wall_clock::now_ms();
+        let read = move |registry: &Registry| StoredState::read(registry, &name, now_ms);
         self.cluster.raft.read(read).await.unwrap_or_default()
+    }
+}
+
+impl Selected {
+    fn read(registry: &Registry, scope: &Scope, now_ms: u64) -> Selected {
+        let mut selected = Selected {
+            registry: registry.clone(),
+            ..Selected::default()
+        };
+        for service in scope.services(registry) {
+            let stored = StoredState::read(registry, service.name(), now_ms);
+            selected.names.push(service.name().clone());
+            selected.revisions.push(service.route_revision().0);
+            selected.states.push((ServiceState::new(service), stored));
+        }
+        selected
     }
 }
 
 impl Scope {
     fn services<'a>(&'a self, registry: &'a Registry) -> Vec<&'a Service> {
         match self {
-            Scope::One(name) => Vec::from_iter(registry.service(name)),
+            Scope::One(name) => registry.service(name).into_iter().collect(),
             Scope::Page { after, limit } => registry.services_after(after).take(*limit).collect(),
         }
     }

@@ -21,6 +21,7 @@ impl Monitor {
     pub(crate) fn get_route(&self, request: GetRouteRequest) -> Result<GetRouteResponse, Status> {
         let service = ServiceName::parse(&request.service).map_err(from_invalid)?;
         self.cluster.require_caught_up()?;
+
         let possibly_stale = self.cluster.possibly_stale();
         let view = self.callers.applied_view(&service)?;
         Ok(GetRouteResponse {
@@ -35,11 +36,13 @@ impl Monitor {
     pub(crate) async fn history(&self, request: HistoryRequest) -> Result<HistoryResponse, Status> {
         let service = ServiceName::parse(&request.service).map_err(from_invalid)?;
         self.cluster.require_caught_up()?;
+
         let limit = match request.limit {
             0 => usize::MAX,
             limit => limit as usize,
         };
         let possibly_stale = self.cluster.possibly_stale();
+
         let name = service.clone();
         let changes = self
             .cluster
@@ -54,6 +57,7 @@ impl Monitor {
             })
             .await?
             .ok_or_else(|| self.cluster.unknown_service(&service))?;
+
         Ok(HistoryResponse {
             possibly_stale,
             changes: changes

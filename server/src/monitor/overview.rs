@@ -38,7 +38,7 @@ pub(crate) struct RegistryStatus {
     pub(crate) alarms: Vec<Alarm>,
     possibly_stale: bool,
     rollouts: Vec<Rollout>,
-    /// For searches. The descriptions have no instances.
+    /// Searches read this, because the descriptions have no instances.
     registry: Registry,
 }
 
@@ -93,22 +93,33 @@ pub(super) fn is_unhealthy(service: &DescribeResponse) -> bool {
 impl Monitor {
     /// Describes all services now.
     pub(super) async fn gather_status(&self) -> Result<RegistryStatus, Status> {
-        let (began, at_ms) = (Instant::now(), wall_clock::now_ms());
+        let began = Instant::now();
+        let at_ms = wall_clock::now_ms();
+
         let mut all = self.describe_all(DescribeAllRequest::default()).await?;
-        while let Some(last) = all.services.last().filter(|_| all.more) {
+        while all.more
+            && let Some(last) = all.services.last()
+        {
             let after = last.service.clone();
-            let page = self.describe_all(DescribeAllRequest { after, limit: 0 });
-            let page = page.await?;
+            let page = self
+                .describe_all(DescribeAllRequest { after, limit: 0 })
+                .await?;
             all.services.extend(page.services);
             all.possibly_stale |= page.possibly_stale;
             all.more = page.more;
         }
         sort_by_urgency(&mut all.services);
+
         // A service has no ended rollout after its route has changed again.
-        let current = all.services.iter().flat_map(|service| &service.rollout);
-        let current: HashSet<u64> = current.map(|rollout| rollout.id).collect();
+        let current: HashSet<u64> = all
+            .services
+            .iter()
+            .flat_map(|service| &service.rollout)
+            .map(|rollout| rollout.id)
+            .collect();
         let mut rollouts = self.recent_rollouts(ROLLOUTS_MAX).await;
         rollouts.retain(|rollout| current.contains(&rollout.id));
+
         Ok(RegistryStatus {
             registry: self.cluster.raft.registry(),
             began,
@@ -145,31 +156,34 @@ impl RegistryStatus {
     }
 
     fn has_instance_with(&self, service: &DescribeResponse, search: &str) -> bool {
-        let name = service.service.parse().ok().filter(|_| search.len() >= 2);
-        let found = name.and_then(|name| self.registry.service(&name));
+        if search.len() < 2 {
+            return false;
+        }
+        let name = service.service.parse().ok();
+        let Some(found) = name.and_then(|name| self.registry.service(&name)) else {
+            return false;
+        };
+
         let mut text = String::new();
-        found
-            .into_iter()
-            .flat_map(|found| found.instances())
-            .any(|instance| {
-                text.clear();
-                // Writing to a string cannot fail.
-                let _ = write!(
-                    text,
-                    "{} {} {}",
-                    instance.id(),
-                    instance.group(),
-                    instance.address()
-                );
-                text.extend(
-                    instance
-                        .metadata()
-                        .iter()
-                        .flat_map(|(key, value)| [" ", key, "=", value]),
-                );
-                text.make_ascii_lowercase();
-                text.contains(search)
-            })
+        for instance in found.instances() {
+            text.clear();
+            // Writing to a string cannot fail.
+            let _ = write!(
+                text,
+                "{} {} {}",
+                instance.id(),
+                instance.group(),
+                instance.address()
+            );
+            for (key, value) in instance.metadata().iter() {
+                text.extend([" ", key, "=", value]);
+            }
+            text.make_ascii_lowercase();
+            if text.contains(search) {
+                return true;
+            }
+        }
+        false
     }
 
     pub(crate) fn page(&self, selection: &Selection) -> Overview {
@@ -177,10 +191,14 @@ impl RegistryStatus {
             |service: &&DescribeResponse| selection.all || service.gone_for() < Some(HIDDEN_AFTER);
         let shown = self.services.iter().filter(is_shown);
         let unhealthy = shown.clone().filter(|service| is_unhealthy(service));
+
         let search = selection.search.to_ascii_lowercase();
-        let mut found = Vec::from_iter(shown.clone().filter(|service| {
-            service.service.contains(&search) || self.has_instance_with(service, &search)
-        }));
+        let mut found: Vec<_> = shown
+            .clone()
+            .filter(|service| {
+                service.service.contains(&search) || self.has_instance_with(service, &search)
+            })
+            .collect();
         if let Some(column) = selection.sort {
             // The unhealthy services keep their order, in which causes come before their symptoms.
             found.sort_by(|a, b| match (is_unhealthy(a), is_unhealthy(b)) {
@@ -189,7 +207,9 @@ impl RegistryStatus {
                 (of_a, of_b) => of_b.cmp(&of_a),
             });
         }
-        let (total, matching) = (shown.count(), found.len());
+
+        let total = shown.count();
+        let matching = found.len();
         let page = found
             .into_iter()
             .skip(selection.offset)

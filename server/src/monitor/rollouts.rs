@@ -37,6 +37,7 @@ impl Monitor {
         request: GetRolloutRequest,
     ) -> Result<GetRolloutResponse, Status> {
         let (registry, possibly_stale) = self.current_registry().await?;
+
         let rollouts = registry.rollouts();
         let found = match &request.key {
             Some(Key::Id(id)) => rollouts
@@ -56,10 +57,12 @@ impl Monitor {
             }
         };
         let found = found.map_err(|refusal| self.missing(refusal.into(), possibly_stale))?;
+
         let mut rollout = self
             .describe_rollouts(&registry, &[found], None)
             .await
             .pop();
+
         // A command that follows a rollout asks each second. Listing all callers costs too much for
         // that.
         let is_followed = |rollout: &v1::Rollout| {
@@ -69,6 +72,7 @@ impl Monitor {
         if let Some(rollout) = rollout.as_mut().filter(|rollout| !is_followed(rollout)) {
             self.warn_of_dns_callers(rollout).await;
         }
+
         Ok(GetRolloutResponse {
             rollout,
             possibly_stale,
@@ -89,6 +93,7 @@ impl Monitor {
             rollouts.with_bakes(&service).collect()
         };
         listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
+
         Ok(ListRolloutsResponse {
             rollouts: self.describe_rollouts(&registry, &listed, None).await,
             possibly_stale,
@@ -158,6 +163,7 @@ impl Monitor {
         let mut current = self
             .leader_checkpoints(open.map(|rollout| rollout.id.0).collect())
             .await;
+
         let described = rollouts.iter().map(|rollout| {
             let checkpoint = current.as_mut().and_then(|all| all.remove(&rollout.id.0));
             let mut described = describe(registry, rollout, checkpoint, only);
@@ -176,6 +182,7 @@ impl Monitor {
         if ids.is_empty() || leader == Some(self.cluster.id) {
             return Some(own_checkpoints(self, &ids));
         }
+
         let request = RolloutCheckpointsRequest { ids };
         let answer = self
             .cluster
@@ -192,17 +199,21 @@ impl Monitor {
         let Ok(callers) = timeout(ANSWER_TIMEOUT, collect).await else {
             return;
         };
+
         let registry = self.cluster.raft.registry();
         for service in &services {
-            let mut instances = registry
-                .service(service)
-                .into_iter()
-                .flat_map(|found| found.instances());
-            if let Some(silent) = callers
-                .callers_of(service)
-                .find(|caller| kind::profile(caller).is_silent)
-                && !instances
+            let has_metrics = || {
+                registry
+                    .service(service)
+                    .into_iter()
+                    .flat_map(|found| found.instances())
                     .any(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some())
+            };
+            let silent = callers
+                .callers_of(service)
+                .find(|caller| kind::profile(caller).is_silent);
+            if let Some(silent) = silent
+                && !has_metrics()
             {
                 rollout.warnings.push(format!(
                     "{service} has callers that use {}. They report nothing, so their calls are \

@@ -46,7 +46,10 @@ impl ServiceDetails {
             window: now.min(LOAD_WINDOW),
             settles_within: monitor.callers.disruptions.settles_within(now, service),
             registers_within: monitor.cluster.registers_within(),
-            loss: (monitor.callers.disruptions.loss(now, service))
+            loss: monitor
+                .callers
+                .disruptions
+                .loss(now, service)
                 .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
             mass_expiries,
             contested_ids: monitor.instances.keepalives.contested(service),

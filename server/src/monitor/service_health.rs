@@ -14,6 +14,7 @@ pub(super) fn sum_up(mut described: DescribeResponse) -> DescribeResponse {
         alarm.service.clone_from(&described.service);
     }
     alarms::sort(&mut described.alarms);
+
     described.totals = Some(totals(&described));
     described.gone_for = gone_for(&described).map(convert::duration);
     described.health = health(&described).into();
@@ -36,9 +37,13 @@ fn totals(described: &DescribeResponse) -> ServiceTotals {
 
 /// The time since the last instance left. `None` while there are instances or callers.
 fn gone_for(described: &DescribeResponse) -> Option<Duration> {
-    let of_group = |group: &GroupStatus| duration::parse(group.gone_for.as_ref()?);
-    let of_all: Option<Vec<Duration>> = described.groups.iter().map(of_group).collect();
-    of_all?.into_iter().min().filter(|_| described.callers == 0)
+    if described.callers > 0 {
+        return None;
+    }
+
+    let gone_for = |group: &GroupStatus| duration::parse(group.gone_for.as_ref()?);
+    let times: Option<Vec<Duration>> = described.groups.iter().map(gone_for).collect();
+    times?.into_iter().min()
 }
 
 fn health(described: &DescribeResponse) -> ServiceHealth {
@@ -48,6 +53,7 @@ fn health(described: &DescribeResponse) -> ServiceHealth {
     let ServiceTotals { calls, errors, .. } = described.totals.unwrap_or_default();
     let mostly_fails =
         errors >= 2 && errors >= calls - errors.min(calls) && described.settles_within.is_none();
+
     if described.gone_for.is_some() {
         ServiceHealth::Gone
     } else if has_alarms && described.groups.iter().any(serves) {

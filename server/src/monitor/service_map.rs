@@ -1,11 +1,12 @@
 //! Selects the services of a map, with the calls between them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tonic::Status;
+use trimtab_load::dependencies::Calls;
 use trimtab_load::load::LOAD_WINDOW;
 use trimtab_proto::screens::v1alpha1::{Dependency, ServiceMap};
-use trimtab_proto::v1::ServiceHealth;
+use trimtab_proto::v1::{DescribeResponse, ServiceHealth};
 use trimtab_registry::name::ServiceName;
 
 use crate::convert;
@@ -24,68 +25,99 @@ impl Monitor {
         center: Option<&ServiceName>,
     ) -> Result<ServiceMap, Status> {
         self.cluster.require_caught_up()?;
+
         let (status, poll) = tokio::join!(
             self.recent_status(),
             self.callers.poll_dependencies(ASK_TIMEOUT)
         );
-        let (status, edges) = (status?, poll.dependencies());
+        let status = status?;
+        let edges = poll.dependencies();
         let center = center.map(ServiceName::as_str);
-        let neighbours = edges
-            .keys()
-            .filter_map(|&(caller, _, called)| match center? {
-                center if center == caller => Some(called),
-                center => (center == called).then_some(caller),
-            });
-        let neighbours: BTreeSet<&str> = neighbours.chain(center).collect();
-        let all = Vec::from_iter(
-            status
-                .services
-                .iter()
-                .filter(|service| service.health() != ServiceHealth::Gone),
-        );
-        let mut services = all.clone();
-        services.retain(|service| match center {
-            Some(_) => neighbours.contains(service.service.as_str()),
-            None => all.len() <= SERVICES_MAX || is_unhealthy(service),
-        });
-        services.sort_by_key(|service| Some(service.service.as_str()) != center);
+
+        let existing: Vec<&DescribeResponse> = status
+            .services
+            .iter()
+            .filter(|service| service.health() != ServiceHealth::Gone)
+            .collect();
+        let mut services = match center {
+            Some(center) => center_then_neighbours(center, &existing, &edges),
+            None if existing.len() <= SERVICES_MAX => existing.clone(),
+            None => unhealthy_services(&existing),
+        };
+
+        // The center comes first, so it is never omitted.
         let omitted = services.len().saturating_sub(SERVICES_MAX);
         services.truncate(SERVICES_MAX);
-        let shown: BTreeSet<&str> = services
+
+        let shown = names(&services);
+        let registered = names(&existing);
+        let is_on_map = |caller: &str, called: &str| match center {
+            Some(center) => center == caller || center == called,
+            // A caller need not be a registered service, such as a batch job.
+            None => {
+                shown.contains(called) && (shown.contains(caller) || !registered.contains(caller))
+            }
+        };
+        let dependencies: Vec<Dependency> = edges
             .iter()
-            .map(|service| service.service.as_str())
-            .collect();
-        // A caller need not be a registered service, such as a batch job.
-        let registered: BTreeSet<&str> =
-            all.iter().map(|service| service.service.as_str()).collect();
-        let dependencies = edges
-            .iter()
-            .filter(|&(&(caller, _, called), _)| match center {
-                Some(center) => center == caller || center == called,
-                None => {
-                    shown.contains(called)
-                        && (shown.contains(caller) || !registered.contains(caller))
-                }
-            });
-        let dependencies = dependencies.take(SERVICES_MAX * SERVICES_MAX).map(
-            |(&(caller, group, called), calls)| Dependency {
+            .filter(|&(&(caller, _, called), _)| is_on_map(caller, called))
+            .take(SERVICES_MAX * SERVICES_MAX)
+            .map(|(&(caller, group, called), calls)| Dependency {
                 caller_service: caller.to_owned(),
                 caller_group: group.to_owned(),
                 service: called.to_owned(),
                 calls: calls.calls,
                 errors: calls.errors,
                 latency_mean: calls.mean_latency().map(convert::duration),
-            },
-        );
+            })
+            .collect();
+
         Ok(ServiceMap {
-            dependencies: dependencies.collect(),
+            dependencies,
             services: services.into_iter().cloned().collect(),
             window: Some(convert::duration(
                 self.cluster.started.elapsed().min(LOAD_WINDOW),
             )),
-            total: all.len() as u32,
+            total: existing.len() as u32,
             omitted: omitted as u32,
             unreachable_replicas: poll.unreachable().collect(),
         })
     }
+}
+
+/// Selects the center, and then the services that call it or that it calls. The keys of `edges` are
+/// the calling service, its group, and the called service.
+fn center_then_neighbours<'a>(
+    center: &str,
+    services: &[&'a DescribeResponse],
+    edges: &BTreeMap<(&str, &str, &str), Calls>,
+) -> Vec<&'a DescribeResponse> {
+    let mut wanted = BTreeSet::from([center]);
+    for &(caller, _, called) in edges.keys() {
+        if caller == center {
+            wanted.insert(called);
+        } else if called == center {
+            wanted.insert(caller);
+        }
+    }
+
+    let mut selected = services.to_vec();
+    selected.retain(|service| wanted.contains(service.service.as_str()));
+    selected.sort_by_key(|service| service.service != center);
+    selected
+}
+
+fn unhealthy_services<'a>(services: &[&'a DescribeResponse]) -> Vec<&'a DescribeResponse> {
+    services
+        .iter()
+        .copied()
+        .filter(|service| is_unhealthy(service))
+        .collect()
+}
+
+fn names<'a>(services: &[&'a DescribeResponse]) -> BTreeSet<&'a str> {
+    services
+        .iter()
+        .map(|service| service.service.as_str())
+        .collect()
 }

@@ -15,9 +15,12 @@ impl Monitor {
     pub(crate) async fn list_sources(&self) -> Result<ListSourcesResponse, Status> {
         self.cluster.raft.read_barrier().await?;
         let replicas = self.cluster_status().await.replicas;
-        let leader = self_declared_leader(&replicas);
-        let leader = (replicas.into_iter().find(|other| Some(other.id) == leader))
+        let leader_id = self_declared_leader(&replicas);
+        let leader = replicas
+            .into_iter()
+            .find(|replica| Some(replica.id) == leader_id)
             .ok_or_else(|| Status::unavailable("the leader does not answer; try again"))?;
+
         let registry = self.cluster.raft.registry();
         let allowed = registry.allowed().flat_map(|(service, namespaces)| {
             namespaces.iter().map(move |from| AllowedNamespace {
@@ -47,6 +50,7 @@ pub(super) fn statuses(
     for (name, status) in &mut all {
         status.silent_namespaces = silent_namespaces(monitor, &registry, name);
     }
+
     let wanted = all.into_iter().filter(|(_, status)| is_wanted(status));
     let counted = wanted.map(|(name, status)| {
         let instances = registry.services_of(&name).flat_map(Service::instances);
@@ -56,6 +60,7 @@ pub(super) fn statuses(
             ..status
         }
     });
+
     let is_connected =
         |status: &SourceStatus| !status.active.is_empty() || !status.standby.is_empty();
     counted
@@ -69,10 +74,10 @@ fn silent_namespaces(
     source: &SourceName,
 ) -> Vec<SilentNamespace> {
     let allowed = || {
-        let all = registry
+        registry
             .allowed()
-            .flat_map(|(service, all)| all.iter().map(move |from| (service, from)));
-        all.filter(|(_, from)| from.source == *source)
+            .flat_map(|(service, namespaces)| namespaces.iter().map(move |from| (service, from)))
+            .filter(|(_, from)| from.source == *source)
     };
     let names = allowed().map(|(_, from)| &from.namespace).collect();
     let mut silent = monitor
@@ -80,6 +85,7 @@ fn silent_namespaces(
         .sources
         .silent_namespaces(Instant::now(), source, names)
         .unwrap_or_default();
+
     for (service, from) in allowed() {
         if let Some(namespace) = silent
             .iter_mut()
@@ -90,10 +96,11 @@ fn silent_namespaces(
                 .into_iter()
                 .flat_map(Service::instances);
             namespace.instances += instances
-                .filter(|instance| instance.origin().is_some_and(|own| own.from == *from))
+                .filter(|instance| instance.origin().is_some_and(|origin| origin.from == *from))
                 .count() as u32;
         }
     }
+
     silent.retain(|namespace| namespace.instances > 0 || !namespace.problem.is_empty());
     silent
 }

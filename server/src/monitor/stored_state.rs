@@ -15,6 +15,9 @@ use crate::convert;
 use crate::monitor::alarms;
 use crate::monitor::describe_rollout;
 
+/// A guessed route has the time of the first registration, but can be made this much later.
+const GUESS_DELAY_MS: u64 = 60_000;
+
 /// State of a service that only operators see.
 #[derive(Debug, Default)]
 pub(crate) struct StoredState {
@@ -50,32 +53,35 @@ pub(crate) struct StoredState {
 
 impl StoredState {
     /// Reads the state of one service. `now_ms` is the wall clock.
-    pub(crate) fn of(registry: &Registry, name: &ServiceName, now_ms: u64) -> StoredState {
+    pub(crate) fn read(registry: &Registry, name: &ServiceName, now_ms: u64) -> StoredState {
         let Some(service) = registry.service(name) else {
             return StoredState::default();
         };
         let age = |at_ms: u64| Duration::from_millis(now_ms.saturating_sub(at_ms));
-        let changes = service.history();
-        let changes = changes.map(|change| {
-            // A guess has the time of the first registration, and can be a minute later.
+
+        let changes = service.history().map(|change| {
             let is_guess = matches!(change.kind, ChangeKind::Recovered { cluster: 0, .. });
+            let delay_ms = if is_guess { GUESS_DELAY_MS } else { 0 };
             (
                 change.revision.0,
-                age(change
-                    .at_ms
-                    .saturating_add(if is_guess { 60_000 } else { 0 })),
+                age(change.at_ms.saturating_add(delay_ms)),
             )
         });
-        let gone = service.groups().filter(|group| group.left_at_ms > 0);
-        let gone = gone.map(|group| (group.name.clone(), age(group.left_at_ms)));
+        let gone = service
+            .groups()
+            .filter(|group| group.left_at_ms > 0)
+            .map(|group| (group.name.clone(), age(group.left_at_ms)));
         let retiring = service.groups().filter(|group| group.retiring);
         let updates = service.other_changes().filter(|change| {
             change.kind == ChangeKind::RollingUpdate && change.revision > service.route_revision()
         });
+
         let rollouts = registry.rollouts();
-        let newest = rollouts.with_bakes(name).next();
-        let newest = newest
+        let newest = rollouts
+            .with_bakes(name)
+            .next()
             .filter(|rollout| rollout.is_open() || rollout.revision >= service.route_revision());
+
         StoredState {
             rollout: newest
                 .map(|rollout| describe_rollout::describe(registry, rollout, None, Some(name))),

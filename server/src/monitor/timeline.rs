@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use trimtab_proto::screens::v1alpha1::{self, TimelineEntry, TimelineKind};
 use trimtab_registry::event::{Event, InstanceChangeKind};
 use trimtab_registry::history::ChangeKind;
-use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{InstanceId, ServiceName};
 
 use crate::convert;
@@ -68,17 +67,14 @@ impl Timeline {
         if !self.is_recording.load(Ordering::Relaxed) {
             return;
         }
+
         let mut entries = self.entries.lock();
         let mut add = |service: &ServiceName, id: &InstanceId, kind| {
             entries.push(service, now_ms, kind, Subject::Instance(id.clone()));
         };
+
         for event in events {
-            let (
-                LeaseKey {
-                    service, instance, ..
-                },
-                kind,
-            ) = match event {
+            let (key, kind) = match event {
                 Event::LeaseSuspected { key, .. } => (key, TimelineKind::Suspect),
                 Event::LeaseRevived { key } => (key, TimelineKind::Revived),
                 Event::LeaseLeaving { key, leaving: true } => (key, TimelineKind::Draining),
@@ -103,7 +99,7 @@ impl Timeline {
                 }
                 _ => continue,
             };
-            add(service, instance, kind);
+            add(&key.service, &key.instance, kind);
         }
     }
 
@@ -119,10 +115,10 @@ impl Timeline {
         self.entries.lock().push(service, now_ms, kind, subject);
     }
 
-    pub(crate) fn of(&self, service: &ServiceName) -> v1alpha1::Timeline {
+    pub(crate) fn for_service(&self, service: &ServiceName) -> v1alpha1::Timeline {
         let entries = self.entries.lock();
-        let entries = entries.by_service.get(service).into_iter().flatten();
-        let entries = entries.rev().map(|entry| TimelineEntry {
+        let oldest_first = entries.by_service.get(service).into_iter().flatten();
+        let newest_first = oldest_first.rev().map(|entry| TimelineEntry {
             at: Some(convert::timestamp(entry.at_ms)),
             kind: entry.kind.into(),
             subject: match &entry.subject {
@@ -131,7 +127,7 @@ impl Timeline {
             },
         });
         v1alpha1::Timeline {
-            entries: entries.collect(),
+            entries: newest_first.collect(),
         }
     }
 }
@@ -141,6 +137,7 @@ impl Entries {
         if self.len == ENTRIES_MAX {
             self.drop_older_half();
         }
+
         let entries = self.by_service.entry(service.clone()).or_default();
         if entries.len() == ENTRIES_PER_SERVICE_MAX {
             entries.pop_front();
@@ -161,6 +158,7 @@ impl Entries {
         let mut numbers: Vec<u64> = entries.map(|entry| entry.number).collect();
         let dropped = numbers.len() / 2;
         let (_, &mut first_kept, _) = numbers.select_nth_unstable(dropped);
+
         self.by_service.retain(|_, entries| {
             entries.retain(|entry| entry.number >= first_kept);
             entries.shrink_to_fit();
@@ -183,14 +181,14 @@ mod tests {
         };
         add(0, "quiet");
         (0..2 * ENTRIES_MAX).for_each(|count| add(1, &count.to_string()));
-        assert_eq!(timeline.of(&name(0)).entries.len(), 1);
-        let busy = timeline.of(&name(1)).entries;
+        assert_eq!(timeline.for_service(&name(0)).entries.len(), 1);
+        let busy = timeline.for_service(&name(1)).entries;
         assert_eq!((busy.len(), busy[0].subject.as_str()), (100, "39999"));
 
         let last = 3 * ENTRIES_MAX;
         (2..=last).for_each(|number| add(number, "many"));
-        let kept = (0..=last).map(|number| timeline.of(&name(number)).entries.len());
+        let kept = (0..=last).map(|number| timeline.for_service(&name(number)).entries.len());
         assert!((ENTRIES_MAX / 2..=ENTRIES_MAX).contains(&kept.sum::<usize>()));
-        assert_eq!(timeline.of(&name(last)).entries.len(), 1);
+        assert_eq!(timeline.for_service(&name(last)).entries.len(), 1);
     }
 }

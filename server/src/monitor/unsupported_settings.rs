@@ -50,8 +50,14 @@ pub(crate) fn warnings(before: &Route, after: &Route, callers: &[&CallerAck]) ->
 }
 
 fn warning(found: &UnsupportedSetting) -> String {
-    let (setting, callers, kind) = (&found.setting, found.callers, &found.kind);
-    let (names, reason) = (found.names.join(", "), &found.reason);
+    let UnsupportedSetting {
+        setting,
+        kind,
+        reason,
+        callers,
+        ..
+    } = found;
+    let names = found.names.join(", ");
     format!("{setting} is not obeyed by {kind}: {reason}. Callers ({callers}): {names}")
 }
 
@@ -79,7 +85,8 @@ impl Setting {
     }
 
     fn differs(self, before: &Route, after: &Route) -> bool {
-        let (old, new) = (&before.policy, &after.policy);
+        let old = &before.policy;
+        let new = &after.policy;
         match self {
             Setting::Balancing => old.balancing != new.balancing,
             Setting::PreferZone => old.prefer_zone != new.prefer_zone,
@@ -141,11 +148,16 @@ impl Setting {
 
     /// One entry for each kind of caller that cannot obey, the most frequent kinds first.
     fn unsupported(self, route: &Route, callers: &[&CallerAck]) -> Vec<UnsupportedSetting> {
+        if !self.is_on(route) {
+            return Vec::new();
+        }
+
         let mut by_kind: BTreeMap<&str, UnsupportedSetting> = BTreeMap::new();
-        for caller in callers.iter().filter(|_| self.is_on(route)) {
+        for caller in callers {
             let Some(reason) = self.obstacle(route, caller) else {
                 continue;
             };
+
             let kind = match caller.kind.as_str() {
                 "" => "trimtab-client",
                 kind => kind,
@@ -162,6 +174,7 @@ impl Setting {
                 found.names.push(caller.name.clone());
             }
         }
+
         let mut found: Vec<_> = by_kind.into_values().collect();
         found.sort_by_key(|found| std::cmp::Reverse(found.callers));
         found.truncate(KINDS_MAX);

@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
+use tracing::debug;
 use trimtab_proto::link;
 use trimtab_proto::v1::{AcksRequest, AcksResponse, Laggard};
 use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
@@ -47,10 +48,15 @@ impl Monitor {
                 "must be 1 to 64",
             )));
         }
-        let services = request.services.iter().map(|name| ServiceName::parse(name));
-        let services: BTreeSet<ServiceName> =
-            services.collect::<Result<_, _>>().map_err(from_invalid)?;
-        let following = Following {
+        let services: BTreeSet<ServiceName> = request
+            .services
+            .iter()
+            .map(|name| ServiceName::parse(name))
+            .collect::<Result<_, _>>()
+            .map_err(from_invalid)?;
+
+        debug!(?services, revision = request.revision, "waiting for acks");
+        let wait = AckWait {
             monitor: Arc::clone(self),
             services: services.into_iter().collect(),
             revision: request.revision,
@@ -59,16 +65,19 @@ impl Monitor {
             last: None,
             ended: false,
         };
-        // A task of its own, because a stream is not polled while its client reads nothing. Its
-        // requests to other replicas would then stay unread, and block the connections to them.
-        Ok(stream::unfold(following, |mut following| async move {
-            let next = tokio::spawn(async move { Some((following.next().await?, following)) });
+
+        // Each answer is computed in a task of its own, because a stream is not polled while its
+        // client reads nothing. Its requests to other replicas would then stay unread, and block
+        // the connections to them.
+        Ok(stream::unfold(wait, |mut wait| async move {
+            let next = tokio::spawn(async move { Some((wait.next().await?, wait)) });
             AbortOnDropHandle::new(next).await.ok()?
         }))
     }
 }
 
-struct Following {
+/// The state of one stream that waits for acks.
+struct AckWait {
     monitor: Arc<Monitor>,
     services: Vec<ServiceName>,
     revision: u64,
@@ -78,32 +87,28 @@ struct Following {
     ended: bool,
 }
 
-impl Following {
+impl AckWait {
     /// Collects the acks from all replicas. Returns when all callers have confirmed the revision,
     /// or after a short time.
     async fn collect(&self) -> Acks {
-        let (monitor, services, revision) = (&self.monitor, &self.services, self.revision);
+        let collector = &self.monitor.callers.ack_collector;
+        let services = &self.services;
+        let revision = self.revision;
+
         let permit = async || self.collections.as_ref()?.acquire().await.ok();
         let (_permit, waits_for) = match permit().now_or_never() {
             Some(permit) => (permit, revision),
             // Hundreds of instances of a service drain at once. They must not wait for slow callers
             // one after another.
             None => {
-                monitor
-                    .callers
-                    .ack_collector
-                    .confirmed(services, revision)
-                    .await;
+                collector.confirmed(services, revision).await;
                 (permit().await, 0)
             }
         };
+
         // A replica that has applied the change knows all members.
         let is_behind = self.is_behind();
-        let callers = monitor
-            .callers
-            .ack_collector
-            .collect_when(services, waits_for)
-            .await;
+        let callers = collector.collect_when(services, waits_for).await;
         let mut acks = callers.acks(services, revision);
         if is_behind {
             let reason_to_wait = "the replica that answers has not applied the change yet";
@@ -116,45 +121,71 @@ impl Following {
         self.monitor.cluster.raft.status().borrow().applied < self.revision
     }
 
+    fn log_answer(&self, answer: &AcksResponse) {
+        let message = if answer.complete {
+            "wait for acks is complete"
+        } else {
+            "acks are missing"
+        };
+        debug!(
+            services = ?self.services,
+            revision = self.revision,
+            callers = answer.callers,
+            confirmed = answer.confirmed,
+            absent = answer.absent,
+            warnings = ?answer.warnings,
+            waited_ms = self.opened.elapsed().as_millis(),
+            "{message}"
+        );
+    }
+
     async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
         if self.ended {
             return None;
         }
+
         loop {
             // A replica that is cut off would never see the acks of callers that have left it.
             if self.last.is_some() && self.monitor.callers.server_state.is_cut_off() {
                 self.ended = true;
-                let words = "the replica has no leader; use another one";
-                return Some(Err(Status::unavailable(words)));
+                let reason = "the replica has no leader; use another one";
+                return Some(Err(Status::unavailable(reason)));
             }
-            let (began, was_behind) = (Instant::now(), self.is_behind());
+
+            let began = Instant::now();
+            let was_behind = self.is_behind();
             let acks = self.collect();
             let Some(mut acks) = self.monitor.cluster.stop.run_until_cancelled(acks).await else {
                 self.ended = true;
-                let words = "the replica is stopping; use another one";
-                return Some(Err(Status::unavailable(words)));
+                let reason = "the replica is stopping; use another one";
+                return Some(Err(Status::unavailable(reason)));
             };
+
             let mut late_links = Vec::new();
             if self.opened.elapsed() >= link::CONFIRMS_WITHIN {
                 late_links = acks.give_up_links();
             }
-            let all_follow = acks.laggards.is_empty() && !was_behind;
-            let pause = if all_follow {
+
+            let all_confirmed = acks.laggards.is_empty() && !was_behind;
+            let pause = if all_confirmed {
                 ROUND_FOR_ABSENT_EVERY
             } else {
                 ROUND_EVERY
             };
+
             let mut answer = message(acks);
             answer.warnings.extend(late_links);
-            let news = match &self.last {
+            let is_due = match &self.last {
                 None => true,
                 Some((last, at)) => *last != answer || at.elapsed() >= ANSWER_INTERVAL,
             };
-            if news {
+            if is_due {
+                self.log_answer(&answer);
                 self.ended = answer.complete;
                 self.last = Some((answer.clone(), Instant::now()));
                 return Some(Ok(answer));
             }
+
             let pause = pause.max(self.opened.elapsed() / AGE_PER_ROUND);
             sleep_until(began + pause).await;
         }

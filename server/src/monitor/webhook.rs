@@ -48,7 +48,9 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
     let Some(sender) = &monitor.webhook else {
         return;
     };
-    let (mut ticks, mut deliveries) = (ticks(TICK), Deliveries::default());
+
+    let mut ticks = ticks(TICK);
+    let mut deliveries = Deliveries::default();
     // The current alarms come first, because the last leader may not have sent them.
     let mut changes = monitor.subscribe_to_alarms();
     loop {
@@ -71,28 +73,27 @@ impl Deliveries {
         while let Some(subject) = self.tasks.try_join_next().and_then(joined) {
             self.busy.remove(&subject);
         }
-        let mut events = monitor.last_status().map_or_else(Vec::new, |status| {
-            self.alarms
-                .pop_due(status.at_ms, status.all_alarms(), &self.busy)
-        });
 
-        let (registry, now_ms) = (monitor.cluster.raft.registry(), wall_clock::now_ms());
-        for rollout in registry
-            .rollouts()
-            .open()
-            .chain(registry.rollouts().closed())
-        {
-            let mut notifications = rollout.notifications.iter();
-            if let Some(next) =
-                notifications.find(|notification| now_ms < notification.at_ms + AGE_MS_MAX)
+        let mut events = match monitor.last_status() {
+            Some(status) => self
+                .alarms
+                .pop_due(status.at_ms, status.all_alarms(), &self.busy),
+            None => Vec::new(),
+        };
+
+        let registry = monitor.cluster.raft.registry();
+        let rollouts = registry.rollouts();
+        let now_ms = wall_clock::now_ms();
+        for rollout in rollouts.open().chain(rollouts.closed()) {
+            let next = rollout
+                .notifications
+                .iter()
+                .find(|notification| now_ms < notification.at_ms + AGE_MS_MAX);
+            if let Some(next) = next
                 && !self.busy.contains(&event::subject_of(rollout))
             {
-                events.push(Event::of_rollout(
-                    monitor.cluster.raft.cluster_id(),
-                    &registry,
-                    rollout,
-                    next,
-                ));
+                let cluster_id = monitor.cluster.raft.cluster_id();
+                events.push(Event::from_rollout(cluster_id, &registry, rollout, next));
             }
         }
         events
@@ -101,7 +102,9 @@ impl Deliveries {
 
 /// Sends an event until it is received, refused or too old. Returns its subject.
 async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> String {
-    let (message, id) = (&event.message, &event.message.id);
+    let message = &event.message;
+    let id = &message.id;
+
     let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     while let Err(error) = sender
         .send(monitor.cluster.raft.cluster_id(), message)
@@ -115,9 +118,11 @@ async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> St
             warn!(id, %error, "the webhook has not taken this event, and it is not sent again");
             break;
         }
+
         warn!(id, %error, "the webhook failed: the event is sent again");
         sleep(wait.min(Duration::from_millis(left))).await;
     }
+
     if let Some(confirmation) = event.confirmation
         && let Err(error) = monitor
             .cluster

@@ -34,7 +34,7 @@ pub(crate) struct ConnectionLimit {
     handshakes: EvictionPool,
     /// Smaller than `sockets`. The rest is for operators, replicas and handshakes.
     tenants: EvictionPool,
-    /// Also bounds the handshakes of that port.
+    /// The connections of the HTTP port. This pool also bounds the handshakes of that port.
     http: EvictionPool,
     warned_at: Mutex<Option<Instant>>,
 }
@@ -73,6 +73,7 @@ impl ConnectionLimit {
         if reserved.iter().any(|(known, _)| *known == host) {
             return;
         }
+
         if reserved.len() == REPLICA_HOSTS_MAX {
             reserved.pop_front();
         }

@@ -39,7 +39,7 @@ pub(crate) struct Permit {
 #[derive(Debug, Default)]
 struct Holders {
     next: u64,
-    /// The oldest first. To drop a sender evicts its holder.
+    /// The holders of each owner, the oldest first. Dropping a sender evicts its holder.
     by_owner: HashMap<Owner, BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
@@ -51,13 +51,14 @@ impl EvictionPool {
         }
     }
 
-    /// For short connections: the new one is more likely to be of use than an old one.
+    /// Acquires a permit for a short connection. It evicts a holder whenever the pool is full,
+    /// because the new connection is more likely to be of use than an old one.
     pub(crate) async fn acquire(&self, owner: Owner) -> Option<Permit> {
         self.acquire_evicting_above(owner, 0).await
     }
 
-    /// For long connections: an owner gets the permit only of one that keeps at least as many. So
-    /// clients do not replace each other again and again.
+    /// Acquires a permit for a long connection. It evicts only from an owner that then still has at
+    /// least as many as `owner`, so that clients do not replace each other again and again.
     pub(super) async fn acquire_fair_share(&self, owner: Owner) -> Option<Permit> {
         let held = self.holders.lock().by_owner.get(&owner).map(BTreeMap::len);
         let with_new = held.unwrap_or(0) + 1;
@@ -81,12 +82,14 @@ impl EvictionPool {
             Err(_) if self.evict_above(held) => wait_for_evicted(&self.permits).await?,
             Err(_) => return None,
         };
+
         let (evict, evicted) = oneshot::channel();
         let mut holders = self.holders.lock();
         let number = holders.next;
         holders.next += 1;
-        let of_owner = holders.by_owner.entry(owner.clone()).or_default();
-        of_owner.insert(number, evict);
+        let owned = holders.by_owner.entry(owner.clone()).or_default();
+        owned.insert(number, evict);
+
         Some(Permit {
             owner,
             number,
@@ -101,8 +104,8 @@ impl EvictionPool {
         let mut holders = self.holders.lock();
         let owners = holders.by_owner.values_mut();
         let most = owners
-            .filter(|of_owner| of_owner.len() > held)
-            .max_by_key(|of_owner| (of_owner.len(), Reverse(of_owner.keys().next().copied())));
+            .filter(|owned| owned.len() > held)
+            .max_by_key(|owned| (owned.len(), Reverse(owned.keys().next().copied())));
         most.and_then(BTreeMap::pop_first).is_some()
     }
 }
@@ -120,9 +123,9 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         let by_owner = &mut self.holders.lock().by_owner;
-        if let Some(of_owner) = by_owner.get_mut(&self.owner) {
-            of_owner.remove(&self.number);
-            if of_owner.is_empty() {
+        if let Some(owned) = by_owner.get_mut(&self.owner) {
+            owned.remove(&self.number);
+            if owned.is_empty() {
                 by_owner.remove(&self.owner);
             }
         }

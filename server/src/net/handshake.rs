@@ -14,7 +14,7 @@ use crate::auth::tls_settings::TlsSettings;
 use crate::net::admission::limits::HANDSHAKE_TIMEOUT;
 use crate::net::port::Port;
 
-/// `None`: it failed, or took too long.
+/// Returns the stream and its client. `None`: the handshake failed, or took too long.
 pub(super) async fn handshake(
     socket: TcpStream,
     from: SocketAddr,
@@ -22,6 +22,10 @@ pub(super) async fn handshake(
     tls: &TlsSettings,
     audit: &Audit,
 ) -> Option<(ServerStream, ClientConnection)> {
+    let port_allows_plain_text = match port {
+        Port::Eureka { allows_plain_text } => allows_plain_text,
+        Port::Main | Port::Xds | Port::Http => false,
+    };
     let options = AcceptOptions {
         protocols: match port {
             Port::Main | Port::Xds => &["h2"],
@@ -32,14 +36,9 @@ pub(super) async fn handshake(
             Port::Xds => tls.allow_anonymous,
             Port::Http => true,
         },
-        allow_plain_text: tls.allow_plain_text
-            || matches!(
-                port,
-                Port::Eureka {
-                    allows_plain_text: true
-                }
-            ),
+        allow_plain_text: tls.allow_plain_text || port_allows_plain_text,
     };
+
     let accepted = timeout(HANDSHAKE_TIMEOUT, accept(socket, &tls.credentials, options));
     match accepted.await.ok()? {
         Ok((socket @ Either::Left(_), certificate)) => {

@@ -49,6 +49,7 @@ impl Http {
             }
             routes = raft_runtime::answer_elsewhere(routes, self.main_runtime.clone());
         }
+
         let socket = TokioIo::new(Socket::new(socket, connection.admission.refusals.clone()));
         let (protocols, streams_max) = match self.port {
             Port::Main => (Protocols::Both, Some(STREAMS_MAX)),
@@ -58,6 +59,7 @@ impl Http {
         };
         let stack = stack(Arc::clone(connection), protocols, routes);
         let service = service_fn(move |request| stack.clone().oneshot(request));
+
         let served = match streams_max {
             Some(streams_max) => Either::Left(
                 http2::Builder::new(Executor(connection.quota.clone()))
@@ -82,12 +84,14 @@ impl Http {
                     .serve_connection(socket, service),
             ),
         };
+
         let mut served = pin!(served);
         tokio::select! {
             ended = served.as_mut() => return log_error(ended),
             () = connection.client.leaving.cancelled() => {}
             () = self.ending.cancelled() => {}
         }
+
         // The client opens another connection for new requests. Those in progress are answered.
         match served.as_mut().as_pin_mut() {
             Either::Left(http2) => http2.graceful_shutdown(),

@@ -16,10 +16,13 @@ use tokio::task::spawn_blocking;
 pub(crate) async fn send(request: Request<String>) -> Result<Response<Incoming>, String> {
     let client = Client::builder(TokioExecutor::new());
     let response = if request.uri().scheme_str() == Some("https") {
+        // Loading the certificate authorities reads files, so it may block.
         let tls = spawn_blocking(|| {
             HttpsConnectorBuilder::new().with_provider_and_native_roots(default_provider())
-        });
-        let tls = tls.await.map_err(with_causes)?.map_err(with_causes)?;
+        })
+        .await
+        .map_err(with_causes)?
+        .map_err(with_causes)?;
         client
             .build(tls.https_only().enable_http1().build())
             .request(request)
@@ -32,5 +35,8 @@ pub(crate) async fn send(request: Request<String>) -> Result<Response<Incoming>,
 /// The messages of an error and of its causes.
 pub(crate) fn with_causes(error: impl Error) -> String {
     let causes = iter::successors(Some(&error as &dyn Error), |&error| error.source());
-    Vec::from_iter(causes.map(ToString::to_string)).join(": ")
+    causes
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
 }

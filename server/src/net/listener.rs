@@ -72,6 +72,7 @@ impl Acceptor {
         // The connections also end when this future is dropped.
         let ending = closing.child_token();
         let _end = ending.clone().drop_guard();
+
         let listener = Arc::new(Listener {
             acceptor: self,
             http: Http {
@@ -83,8 +84,10 @@ impl Acceptor {
             raft_runtime,
             tasks: TaskTracker::new(),
         });
+
         let accepting = listener.accept(&mut sockets);
         closing.run_until_cancelled(accepting).await;
+
         drop(sockets);
         listener.tasks.close();
         listener.tasks.wait().await;
@@ -98,17 +101,20 @@ impl Listener {
             // Thousands of handshakes at once would all end late, and would delay the keepalives
             // of open connections. The others wait in the accept queue, where they cost nothing.
             yield_now().await;
+
             // It waits before it tries again when there are no file descriptors.
             let (socket, from) = axum::serve::Listener::accept(sockets).await;
             let Some(permits) = self.acquire(from).await else {
                 self.count(Close::Limit);
                 continue;
             };
+
             // These fail only for a connection that is closed already.
             let _ = socket.set_nodelay(true);
             let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_TIME);
             let _ =
                 SockRef::from(&socket).set_tcp_keepalive(&keepalive.with_interval(PING_INTERVAL));
+
             let listener = Arc::clone(self);
             self.tasks.spawn(async move {
                 let opening = listener.open(socket, from, permits);
@@ -120,12 +126,15 @@ impl Listener {
     }
 
     async fn acquire(&self, from: SocketAddr) -> Option<Permits> {
-        let (limit, host) = (&self.acceptor.limit, from.ip().to_canonical());
+        let limit = &self.acceptor.limit;
+        let host = from.ip().to_canonical();
+
         let mut permits = Permits::default();
         if self.http.port == Port::Http {
             permits.evictable = Some(limit.acquire_http(host).await?);
             return Some(permits);
         }
+
         permits._socket = Some(limit.acquire_socket(host).await?);
         if self.acceptor.tls.is_some() {
             let is_under_pressure = self.acceptor.admission.is_under_pressure();
@@ -137,13 +146,11 @@ impl Listener {
     /// The permits that a client with a certificate gets on the main port, if any are free.
     async fn acquire_as_identity(&self, client: &ClientConnection) -> Option<Permits> {
         client.identity()?;
+
         let limit = &self.acceptor.limit;
+        let host = client.address.ip().to_canonical();
         let mut permits = Permits {
-            _socket: Some(
-                limit
-                    .acquire_socket(client.address.ip().to_canonical())
-                    .await?,
-            ),
+            _socket: Some(limit.acquire_socket(host).await?),
             ..Permits::default()
         };
         if client.is_tenant() {
@@ -159,7 +166,9 @@ impl Listener {
         from: SocketAddr,
         mut permits: Permits,
     ) -> Result<(), Close> {
-        let (acceptor, port) = (&self.acceptor, self.http.port);
+        let acceptor = &self.acceptor;
+        let port = self.http.port;
+
         let (socket, entry) = match &acceptor.tls {
             None => {
                 let client = ClientConnection::plain_text(from);
@@ -176,6 +185,7 @@ impl Listener {
                     }
                 };
                 permits.handshake = None;
+
                 // Before it was listed, the client may have been revoked, or its CA removed.
                 let entry = acceptor.connections.add(client);
                 let now = tls.credentials.current();
@@ -186,6 +196,7 @@ impl Listener {
                 (socket, entry)
             }
         };
+
         if port == Port::Http {
             entry.client.add_use(|| "HTTP".to_owned());
             // Clients without a certificate can evict any connection of the port's own pool.
@@ -196,6 +207,7 @@ impl Listener {
             let permit = acceptor.limit.acquire_tenant(&entry.client).await;
             permits.evictable = Some(permit.ok_or(Close::Limit)?);
         }
+
         let runtime = if entry.client.is_replica() {
             &self.raft_runtime
         } else {
@@ -220,6 +232,7 @@ impl Listener {
             () = evicted(&mut permits.evictable) => Close::Evicted,
             () = cut_off_slow_clients::must_be_cut_off(&connection) => Close::Slow,
         };
+
         if close != Close::Certificate {
             connection.record_lost_callers();
         }

@@ -37,8 +37,11 @@ pub(super) fn adopt(socket: &mut ServerStream) -> io::Result<()> {
 pub(super) fn answer_elsewhere(routes: Routes, runtime: Handle) -> Routes {
     let answer = service_fn(move |request: Request<axum::body::Body>| {
         let peer_method = request.uri().path().strip_prefix(PEER_PATH);
-        let (is_raft, is_unary) = (peer_method == Some("Raft"), peer_method.is_some());
-        let (response, runtime) = (routes.clone().call(request), runtime.clone());
+        let is_raft = peer_method == Some("Raft");
+        let is_unary = peer_method.is_some();
+
+        let response = routes.clone().call(request);
+        let runtime = runtime.clone();
         async move {
             if is_raft {
                 response.await
@@ -68,6 +71,7 @@ async fn answer_on(
         };
         Ok(Response::from_parts(head, body))
     };
+
     let answered = AbortOnDropHandle::new(runtime.spawn(answer.in_current_span())).await;
     answered.unwrap_or_else(|error| Ok(Status::internal(error.to_string()).into_http()))
 }

@@ -95,9 +95,11 @@ impl<S: AsyncRead + Unpin> Socket<S> {
             if self.deadline.as_mut().poll(context).is_ready() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
+
             let mut bytes = [0; OPENING_BUFFER_BYTES];
             let mut bytes = ReadBuf::new(&mut bytes);
             ready!(Pin::new(&mut self.socket).poll_read(context, &mut bytes))?;
+
             let before = opening.progress();
             opening.receive(bytes.filled());
             if before == Progress::Connected && opening.progress() != before {
@@ -120,6 +122,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         if self.flush == Flush::Flushed {
             self.flush = Flush::Idle;
         }
+
         if let Some(mut opening) = self.opening.take() {
             let read = self.poll_opening(&mut opening, context, into);
             if opening.has_more() {
@@ -129,6 +132,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         } else {
             ready!(Pin::new(&mut self.socket).poll_read(context, into))?;
         }
+
         self.unresponsive.record_read();
         Poll::Ready(Ok(()))
     }

@@ -27,15 +27,20 @@ pub(super) async fn end_old_connections(net: Arc<Net>) {
         if let (Some(before), Some(now)) = (&before, &now)
             && !now.trusts_all_cas_of(before)
         {
-            let (clients, now) = (net.connections.clients(), Arc::clone(now));
+            let clients = net.connections.clients();
+            let now = Arc::clone(now);
             // To verify thousands of certificates takes a second.
             let _ = spawn_blocking(move || {
-                let refused = clients.iter().filter(|client| !client.is_accepted_by(&now));
-                refused.for_each(|client| client.leave_soon());
+                for client in &clients {
+                    if !client.is_accepted_by(&now) {
+                        client.leave_soon();
+                    }
+                }
             })
             .await;
         }
         before = now;
+
         net.connections.end_old(credentials::now());
         sleep(END_CONNECTIONS_INTERVAL).await;
     }

@@ -7,9 +7,10 @@
 //!
 //! A replica that creates a cluster alone first listens for 1.2 s. If it was a member of another
 //! cluster, those members still try to reach it. If one does, the replica creates no cluster and
-//! waits until that cluster adds it again. If one does so later, the new registry steps back
-//! (`step_back`).
+//! waits until that cluster adds it again. If one does so later, the replica gives up its new
+//! registry and returns to that cluster (`older_cluster`).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -20,7 +21,7 @@ use trimtab_registry::cluster_version::SUPPORTED;
 
 use crate::config::InitialCluster;
 use crate::net::listener::Acceptor;
-use crate::raft::membership::cluster_id;
+use crate::raft::membership::{Member, cluster_id};
 use crate::raft::other_clusters::OtherMember;
 use crate::raft::start;
 use crate::raft::storage::store::Storage;
@@ -30,8 +31,8 @@ pub(crate) mod configured_peers;
 mod decide;
 pub mod error;
 pub mod marker_files;
+pub(crate) mod older_cluster;
 mod server;
-pub(crate) mod step_back;
 
 use decide::{Decision, NewReplica, decide_join, decide_new_cluster, members_of};
 use error::BootstrapError;
@@ -58,8 +59,8 @@ pub struct Bootstrapped {
 /// Creates or joins a cluster, unless the data directory belongs to one already. Waits without
 /// limit for the other founders.
 ///
-/// `is_new_address`: the system has just chosen the port,
-/// so no other replica can know this one.
+/// `is_new_address` is set if the system has just chosen the port, so that no other replica can
+/// know this one.
 pub async fn bootstrap(
     listener: TcpListener,
     acceptor: &Acceptor,
@@ -67,7 +68,7 @@ pub async fn bootstrap(
     markers: &MarkerFiles,
     local: LocalReplica,
     is_new_address: bool,
-    way: InitialCluster,
+    initial: InitialCluster,
 ) -> Result<Bootstrapped, BootstrapError> {
     let identity = storage.identity();
     if identity.cluster_id != 0 {
@@ -78,7 +79,8 @@ pub async fn bootstrap(
             is_new_cluster: false,
         });
     }
-    let own = NewReplica {
+
+    let replica = NewReplica {
         id: identity.replica_id,
         disk_id: identity.disk_id,
         address: local.contact.address,
@@ -90,7 +92,8 @@ pub async fn bootstrap(
     } else {
         LISTEN_TIME
     };
-    let decision = decide(&listener, acceptor, markers, &own, listen_for, way).await?;
+    let decision = decide(&listener, acceptor, markers, &replica, listen_for, initial).await?;
+
     let is_new_cluster = matches!(decision, Decision::Found(_));
     match decision {
         Decision::Found(founders) => {
@@ -103,6 +106,7 @@ pub async fn bootstrap(
         Decision::Wait(_) | Decision::WaitForAdmission(_) => {}
     }
     markers.remove_rejoin()?;
+
     Ok(Bootstrapped {
         listener: TcpListener::from_std(listener)?,
         is_new_cluster,
@@ -115,75 +119,96 @@ async fn decide(
     listener: &std::net::TcpListener,
     acceptor: &Acceptor,
     markers: &MarkerFiles,
-    own: &NewReplica,
+    replica: &NewReplica,
     listen_for: Duration,
-    way: InitialCluster,
+    initial: InitialCluster,
 ) -> Result<Decision, BootstrapError> {
     let rejoin = markers.rejoin_file();
-    let mut way = match markers.members()? {
-        Some(members) if matches!(way, InitialCluster::New(_)) => {
+    let mut initial = match markers.members()? {
+        Some(members) if matches!(initial, InitialCluster::New(_)) => {
             tracing::warn!(
                 "replica {} lost its data earlier, and waits until the cluster at {} readmits it. To create a new cluster instead, remove {} and start the replica again",
-                own.id,
+                replica.id,
                 members.join(","),
                 rejoin.display()
             );
             InitialCluster::Join(members)
         }
-        _ => way,
+        _ => initial,
     };
+
     loop {
-        let lent = TcpListener::from_std(listener.try_clone()?)?;
-        let server = BootstrapServer::open(lent, acceptor, identify_response(own, &way));
-        let decision = ask_until_decided(own, &way, &server, acceptor).await;
+        let listener_copy = TcpListener::from_std(listener.try_clone()?)?;
+        let answer = identify_response(replica, &initial);
+        let server = BootstrapServer::open(listener_copy, acceptor, answer);
+        let decision = ask_until_decided(replica, &initial, &server, acceptor).await;
         let contact = match &decision {
             Ok(Decision::Found(founders)) => {
-                let is_sole = founders.len() == 1;
-                let wait = if is_sole { listen_for } else { Duration::ZERO };
-                server.set_waiting_for("members that may know it");
-                let contact = server.contacted(cluster_id(founders), wait).await;
-                // A founder has just answered that it is in no other cluster, so its messages are
-                // old.
-                let is_founder = |member: &OtherMember| {
-                    let founder = founders.get(&member.id);
-                    founder.is_some_and(|founder| founder.address == member.address)
-                };
-                contact.filter(|member| !is_founder(member))
+                wait_for_former_cluster(&server, founders, listen_for).await
             }
             _ => None,
         };
-        // Also after an error, so that the port is free when this replica is started again.
+
+        // The server is also closed after an error, so that the port is free for the next start.
         server.close().await;
         let decision = decision?;
         let Some(member) = contact else {
             return Ok(decision);
         };
+
         tracing::warn!(
             "replica {} has an empty data directory, but replica {} at {} knows it as a member of cluster {:016x}. It waits until this cluster readmits it. To create a new cluster instead, stop the other replicas, remove {}, and start this replica again",
-            own.id,
+            replica.id,
             member.id,
             member.address,
             member.cluster_id,
             rejoin.display()
         );
-        let members = members_by(&member, own).await;
+        let members = ask_for_members(&member, replica).await;
         markers.write_rejoin(&members)?;
-        way = InitialCluster::Join(members);
+        initial = InitialCluster::Join(members);
     }
 }
 
-/// The addresses of a member's cluster: its own, and those of the other voters if it returns them.
-async fn members_by(member: &OtherMember, own: &NewReplica) -> Vec<String> {
-    let said = identify_at(&own.dialer, &member.address, member.id, own.id, own.disk_id).await;
-    members_of(member, said.map(|said| said.voters).unwrap_or_default())
+/// Returns a member of another cluster that has contacted this founder. A sole founder waits up to
+/// `listen_for` for one.
+async fn wait_for_former_cluster(
+    server: &BootstrapServer,
+    founders: &BTreeMap<u64, Member>,
+    listen_for: Duration,
+) -> Option<OtherMember> {
+    let is_sole = founders.len() == 1;
+    let wait = if is_sole { listen_for } else { Duration::ZERO };
+    server.set_waiting_for("members that may know it");
+    let member = server.contacted(cluster_id(founders), wait).await?;
+
+    // A founder has just answered that it is in no other cluster, so its messages are old.
+    let is_founder = founders
+        .get(&member.id)
+        .is_some_and(|founder| founder.address == member.address);
+    if is_founder { None } else { Some(member) }
 }
 
-fn identify_response(own: &NewReplica, way: &InitialCluster) -> IdentifyResponse {
+/// The addresses of a member's cluster: its own, and those of the other voters if it returns them.
+async fn ask_for_members(member: &OtherMember, replica: &NewReplica) -> Vec<String> {
+    let answer = identify_at(
+        &replica.dialer,
+        &member.address,
+        member.id,
+        replica.id,
+        replica.disk_id,
+    )
+    .await;
+    let voters = answer.map(|answer| answer.voters).unwrap_or_default();
+    members_of(member, voters)
+}
+
+fn identify_response(replica: &NewReplica, initial: &InitialCluster) -> IdentifyResponse {
     IdentifyResponse {
-        replica_id: own.id,
-        disk_id: own.disk_id,
-        address: own.address.clone(),
-        founders: match way {
+        replica_id: replica.id,
+        disk_id: replica.disk_id,
+        address: replica.address.clone(),
+        founders: match initial {
             InitialCluster::New(founders) => founders.keys().copied().collect(),
             InitialCluster::Join(_) => Vec::new(),
         },
@@ -193,32 +218,34 @@ fn identify_response(own: &NewReplica, way: &InitialCluster) -> IdentifyResponse
 }
 
 async fn ask_until_decided(
-    own: &NewReplica,
-    way: &InitialCluster,
+    replica: &NewReplica,
+    initial: &InitialCluster,
     server: &BootstrapServer,
     acceptor: &Acceptor,
 ) -> Result<Decision, BootstrapError> {
     let ask = async |id, address: &str| {
-        let asked = identify_at(&own.dialer, address, id, own.id, own.disk_id);
+        let asked = identify_at(&replica.dialer, address, id, replica.id, replica.disk_id);
         let (answer, ()) = join(asked, acceptor.limit.reserve_for_address(address)).await;
         answer.map_err(|error| error.to_string())
     };
+
     loop {
-        let decision = match way {
+        let decision = match initial {
             InitialCluster::New(founders) => {
-                let others = founders.iter().filter(|(id, _)| **id != own.id);
+                let others = founders.iter().filter(|(id, _)| **id != replica.id);
                 let asked = others.map(|(id, at)| async move { (*id, ask(*id, at).await) });
                 let answers = join_all(asked).await.into_iter().collect();
-                decide_new_cluster(own, founders, &answers)?
+                decide_new_cluster(replica, founders, &answers)?
             }
             InitialCluster::Join(members) => {
                 let asked = members.iter().map(|at| ask(0, at));
-                decide_join(own, &join_all(asked).await)?
+                decide_join(replica, &join_all(asked).await)?
             }
         };
+
         // A cluster adds no replica that is about to create another one. This is not stored: if
         // all replicas lose their data one after another, they must create a new cluster.
-        let mut answer = identify_response(own, way);
+        let mut answer = identify_response(replica, initial);
         let waiting_for = match decision {
             Decision::Wait(waiting_for) => waiting_for,
             Decision::WaitForAdmission(waiting_for) => {
@@ -230,10 +257,11 @@ async fn ask_until_decided(
         server.set_answer(answer);
         if server.set_waiting_for(&waiting_for) {
             tracing::info!(
-                replica = own.id,
+                replica = replica.id,
                 "no cluster yet: waiting for {waiting_for}"
             );
         }
+
         sleep(ASK_INTERVAL).await;
     }
 }

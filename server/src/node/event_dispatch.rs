@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use trimtab_registry::event::Event;
-use trimtab_registry::instance::{Instance, LeaseKey, Status};
+use trimtab_registry::instance::{LeaseKey, Status};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::service::Service;
@@ -15,7 +15,6 @@ use trimtab_registry::text::Identity;
 use crate::audit::Audit;
 use crate::auth::open_connections::OpenConnections;
 use crate::auth::tls_settings::TlsSettings;
-
 use crate::callers::CallerStores;
 use crate::instances::Instances;
 use crate::monitor::timeline::Timeline;
@@ -55,12 +54,14 @@ impl EventDispatcher {
                 None => true,
             })
         });
+
         let now = self.started.elapsed();
         let is_rerouted =
             |service: &Service| service.history().len() > 1 && service.route_revision() > before;
         if service.is_some_and(is_rerouted) {
             self.callers.disruptions.rerouted(now, name);
         }
+
         let is_served = service.is_none_or(is_served);
         self.callers.disruptions.served(now, name, is_served);
         match service {
@@ -77,28 +78,33 @@ impl EventDispatcher {
             let instance = service.instance(&key.instance)?;
             Some(service.weight(instance.group()) > 0)
         };
-        let suspected = events.iter().filter_map(|event| match event {
-            Event::LeaseSuspected { key, .. } if has_weight(key) == Some(true) => {
-                Some(&key.service)
-            }
-            _ => None,
-        });
-        for name in suspected.collect::<BTreeSet<_>>() {
-            let service = registry.service(name);
-            let only = service.and_then(|service| service.route()?.weights.only());
-            if let (Some(service), Some(only)) = (service, only) {
-                let carries = |instance: &&Arc<Instance>| {
-                    instance.group() == only
-                        && matches!(instance.status(), Status::Ready | Status::Suspect)
-                };
-                let capacity = service.instances().filter(carries);
-                let capacity = capacity
-                    .map(|instance| u64::from(instance.capacity()))
-                    .sum();
-                self.callers
-                    .disruptions
-                    .lost(self.started.elapsed(), name, capacity);
-            }
+        let suspected: BTreeSet<&ServiceName> = events
+            .iter()
+            .filter_map(|event| match event {
+                Event::LeaseSuspected { key, .. } if has_weight(key) == Some(true) => {
+                    Some(&key.service)
+                }
+                _ => None,
+            })
+            .collect();
+
+        for name in suspected {
+            let Some(service) = registry.service(name) else {
+                continue;
+            };
+            let Some(only_group) = service.route().and_then(|route| route.weights.only()) else {
+                continue;
+            };
+
+            let capacity = service
+                .instances()
+                .filter(|instance| instance.group() == only_group)
+                .filter(|instance| matches!(instance.status(), Status::Ready | Status::Suspect))
+                .map(|instance| u64::from(instance.capacity()))
+                .sum();
+            self.callers
+                .disruptions
+                .lost(self.started.elapsed(), name, capacity);
         }
     }
 }
@@ -108,24 +114,30 @@ fn is_served(service: &Service) -> bool {
     let Some(route) = service.route() else {
         return true;
     };
-    // One pass: this runs on the Raft thread, and a service can have 100 groups and 20,000
-    // instances.
+
+    // The instances are read only once, because this runs on the Raft thread, and a service can
+    // have 100 groups and 20,000 instances.
     let mut unserved: BTreeSet<&GroupName> = route.weights.iter().map(|(group, _)| group).collect();
-    let mut ready = service
-        .instances()
-        .filter(|instance| instance.status() == Status::Ready);
-    ready.any(|instance| unserved.remove(instance.group()) && unserved.is_empty())
+    for instance in service.instances() {
+        let is_ready = instance.status() == Status::Ready;
+        if is_ready && unserved.remove(instance.group()) && unserved.is_empty() {
+            return true;
+        }
+    }
+    false
 }
 
 impl ApplyListener for EventDispatcher {
     fn applied(&mut self, registry: &Registry, events: &[Event]) {
-        let is_of_cluster = |event: &Event| matches!(event, Event::ClusterChanged(_));
-        if events.iter().any(is_of_cluster) {
+        let changes_cluster = |event: &Event| matches!(event, Event::ClusterChanged(_));
+        if events.iter().any(changes_cluster) {
             self.callers.views.publish_namespaces(registry);
             self.refuse_revoked(registry);
         }
+
         self.instances.lessor.lock().on_applied(events);
         self.instances.keepalives.applied(registry, events);
+
         // Publish a service once, also when several commands changed it.
         let mut changed: Vec<&ServiceName> = events
             .iter()
@@ -139,12 +151,15 @@ impl ApplyListener for EventDispatcher {
         self.callers
             .views
             .publish(registry, changed.iter().copied());
+
         self.audit.applied(registry, events);
         self.instances.keepalives.published(registry, &changed);
+
         let before = std::mem::replace(&mut self.published, registry.applied().revision());
         for service in changed {
             self.update_reports(registry, service, before);
         }
+
         self.record_losses(registry, events);
         self.timeline.applied(wall_clock::now_ms(), events);
     }
@@ -155,6 +170,7 @@ impl ApplyListener for EventDispatcher {
         self.instances.lessor.lock().restored(registry);
         self.instances.keepalives.restored(registry);
         self.callers.views.replace(registry);
+
         let now = self.started.elapsed();
         for service in registry.services() {
             self.callers

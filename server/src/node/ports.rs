@@ -55,6 +55,7 @@ impl Ports {
             let bound = DnsServer::bind(address).await;
             self.dns = Some(bound.map_err(|source| NodeError::Listen { address, source })?);
         }
+
         self.eureka = bind(config.listeners.eureka, |address| {
             EurekaServer::bind(address, config.eureka.clone())
         })?;
@@ -92,6 +93,7 @@ impl Ports {
         if let Some(eureka) = self.eureka {
             tasks.self_stopping("eureka", eureka.run(self.acceptor.clone(), parts.clone()));
         }
+
         let api = routes::api(
             methods::http_routes(),
             parts.clone(),
@@ -103,13 +105,14 @@ impl Ports {
                 dropped_log_lines: config.dropped_log_lines.clone(),
             };
             let mut hosts = config.http_hosts.clone();
-            let advertised = parts.cluster.peers.own().contact.address.rsplit_once(':');
+            let advertised = parts.cluster.peers.local().contact.address.rsplit_once(':');
             hosts.extend(advertised.map(|(host, _)| host.to_owned()));
             tasks.self_stopping(
                 "http",
                 http.serve(routes::http_port(api.clone(), metrics, hosts)),
             );
         }
+
         let server = main_port::serve(
             main,
             self.acceptor,
@@ -125,7 +128,10 @@ fn bind<T>(
     address: Option<SocketAddr>,
     open: impl FnOnce(SocketAddr) -> io::Result<T>,
 ) -> Result<Option<T>, NodeError> {
-    let opened = address
-        .map(|address| open(address).map_err(|source| NodeError::Listen { address, source }));
-    opened.transpose()
+    let Some(address) = address else {
+        return Ok(None);
+    };
+    open(address)
+        .map(Some)
+        .map_err(|source| NodeError::Listen { address, source })
 }

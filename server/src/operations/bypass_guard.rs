@@ -27,22 +27,27 @@ impl Operations {
         view: &ServiceView,
         group: &GroupName,
     ) -> Result<Option<String>, String> {
-        let (registry, service) = (self.cluster.raft.registry(), &view.service);
-        if registry
-            .rollouts()
-            .with_bakes(service)
-            .next()
-            .is_some_and(|rollout| rollout.plan.allow_bypass)
-        {
+        let registry = self.cluster.raft.registry();
+        let service = &view.service;
+        let newest = registry.rollouts().with_bakes(service).next();
+        if newest.is_some_and(|rollout| rollout.plan.allow_bypass) {
             return Ok(None);
         }
-        let instances = view.instances.iter().filter(|instance| {
-            instance.group() == group
-                && Endpoint::of(instance).err() != Some(ScrapeError::NoEndpoint)
-        });
-        let instances = Vec::from_iter(instances.take(INSTANCES_MAX));
+
+        let instances: Vec<_> = view
+            .instances
+            .iter()
+            .filter(|instance| instance.group() == group)
+            .filter(|instance| {
+                Endpoint::from_instance(instance).err() != Some(ScrapeError::NoEndpoint)
+            })
+            .take(INSTANCES_MAX)
+            .collect();
         let results = join_all(instances.iter().map(|instance| self.served_now(instance))).await;
-        let (mut calls, mut seconds, mut warning) = (Table::default(), 0.0, None);
+
+        let mut calls = Table::default();
+        let mut seconds = 0.0;
+        let mut warning = None;
         for (instance, result) in instances.iter().zip(results) {
             match result {
                 Ok(served) => {
@@ -57,6 +62,7 @@ impl Operations {
                 }
             }
         }
+
         if probes::unexplained(&calls, seconds) > 0.0 {
             return Err(format!(
                 "group {group} of service {service} has served {} calls in {OBSERVED_FOR:?}, by its own \
@@ -65,16 +71,17 @@ impl Operations {
                 probes::busiest(&calls),
             ));
         }
-        Ok(warning.or_else(|| {
-            (calls.calls() > 0).then(|| {
-                format!(
-                    "group {group} has still served calls, which may be probes: {}",
-                    probes::busiest(&calls)
-                )
-            })
-        }))
+
+        if warning.is_none() && calls.calls() > 0 {
+            warning = Some(format!(
+                "group {group} has still served calls, which may be probes: {}",
+                probes::busiest(&calls)
+            ));
+        }
+        Ok(warning)
     }
 
+    /// The calls that an instance serves between two scrapes.
     async fn served_now(&self, instance: &Instance) -> Result<Table, String> {
         let scrape = async || {
             self.scraper
@@ -82,13 +89,14 @@ impl Operations {
                 .await
                 .map_err(|error| error.to_string())
         };
-        let (started, first) = (Instant::now(), scrape().await?);
+
+        let started = Instant::now();
+        let first = scrape().await?;
         first.served.ok_or("they have no known series of calls")?;
+
         sleep_until(started + OBSERVED_FOR).await;
-        Ok(scrape()
-            .await?
-            .since(&first)
-            .ok_or("its counters have fallen")?
-            .calls)
+        let second = scrape().await?;
+        let growth = second.since(&first).ok_or("its counters have fallen")?;
+        Ok(growth.calls)
     }
 }

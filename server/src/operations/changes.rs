@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tonic::Status;
+use tracing::debug;
 use trimtab_proto::error_details::Reason;
 use trimtab_proto::eureka;
 use trimtab_proto::v1::{
@@ -12,6 +13,7 @@ use trimtab_proto::v1::{
     TeardownResponse,
 };
 use trimtab_registry::command::{Command, Shift, Teardown};
+use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::{Effect, Outcome, Routed};
 use trimtab_registry::rejection::Invalid;
 
@@ -39,35 +41,46 @@ impl Operations {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::shift(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
+        for shift in &command.shifts {
+            debug!(
+                service = %shift.service,
+                to = ?shift.target,
+                force = command.change.force,
+                dry_run,
+                "shift requested"
+            );
+        }
+
         let (failures, mut notes) = self.find_failures(&client, &command).await?;
-        notes.extend(
-            command
-                .shifts
-                .iter()
-                .filter_map(|shift| self.instances.imported.lock().warning(&shift.service)),
-        );
-        if let (Some(failures), false) = (&failures, command.change.force) {
+        debug!(objection = failures.as_deref(), "error rate guard checked");
+        for shift in &command.shifts {
+            notes.extend(self.instances.imported.lock().warning(&shift.service));
+        }
+        if let Some(failures) = &failures
+            && !command.change.force
+        {
             return Err(unless_forced(Reason::Refused, failures.clone()));
         }
-        match self
+
+        let outcome = self
             .decide_for(&client, Command::Shift(command), dry_run)
-            .await?
-        {
-            Outcome::Shifted(outcome) => {
-                let (revision, changes) = routed(&outcome);
-                let notes = notes.into_iter().filter(|_| !changes.is_empty());
-                let unsupported = self.find_unsupported(&outcome).await;
-                let others = failures.into_iter().chain(notes).chain(unsupported);
-                let warnings = advice::warnings(&outcome.warnings, others);
-                Ok(ShiftResponse {
-                    revision,
-                    changes,
-                    warnings,
-                    dry_run,
-                })
-            }
-            other => Err(unexpected_outcome(&other)),
+            .await?;
+        let Outcome::Shifted(outcome) = outcome else {
+            return Err(unexpected_outcome(&outcome));
+        };
+
+        let (revision, changes) = routed(&outcome);
+        if changes.is_empty() {
+            notes.clear();
         }
+        let unsupported = self.find_unsupported(&outcome).await;
+        let guard_warnings = failures.into_iter().chain(notes).chain(unsupported);
+        Ok(ShiftResponse {
+            revision,
+            changes,
+            warnings: advice::warnings(&outcome.warnings, guard_warnings),
+            dry_run,
+        })
     }
 
     /// Takes calls back from a group, or restores an earlier route.
@@ -79,32 +92,36 @@ impl Operations {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::rollback(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
+        for target in &command.targets {
+            debug!(service = %target.service, undo = ?target.undo, dry_run, "rollback requested");
+        }
+
         let before = self.cluster.raft.registry();
         // A rollback must not wait for other replicas, so it uses a status that is some seconds
         // old.
         let status = self.monitor.last_status();
-        match self
+
+        let outcome = self
             .decide_for(&client, Command::Rollback(command), dry_run)
-            .await?
+            .await?;
+        let Outcome::RolledBack(outcome) = outcome else {
+            return Err(unexpected_outcome(&outcome));
+        };
+
+        let mut warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
+        if warnings.is_empty()
+            && let Some(status) = status
         {
-            Outcome::RolledBack(outcome) => {
-                let mut warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
-                if warnings.is_empty()
-                    && let Some(status) = status
-                {
-                    warnings =
-                        error_rate_guard::failing_targets(&status.services, &outcome.changes);
-                }
-                let (revision, changes) = routed(&outcome);
-                Ok(RollbackResponse {
-                    revision,
-                    changes,
-                    warnings: advice::warnings(&outcome.warnings, warnings),
-                    dry_run,
-                })
-            }
-            other => Err(unexpected_outcome(&other)),
+            warnings = error_rate_guard::failing_targets(&status.services, &outcome.changes);
         }
+
+        let (revision, changes) = routed(&outcome);
+        Ok(RollbackResponse {
+            revision,
+            changes,
+            warnings: advice::warnings(&outcome.warnings, warnings),
+            dry_run,
+        })
     }
 
     /// Ends a group. Refuses while callers may still use it.
@@ -114,35 +131,42 @@ impl Operations {
         request: TeardownRequest,
     ) -> Result<TeardownResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let quiet = request.quiet.map(|quiet| {
-            trimtab_proto::duration::parse(&quiet).ok_or_else(|| {
+        let quiet = match request.quiet {
+            Some(quiet) => Some(trimtab_proto::duration::parse(&quiet).ok_or_else(|| {
                 let seconds = format_args!("{} s", quiet.seconds);
                 from_invalid(Invalid::new("quiet", seconds, "must not be negative"))
-            })
-        });
-        let quiet = quiet.transpose()?;
+            })?),
+            None => None,
+        };
         let ignores_alarms = request.ignore_alarms;
         let mut command = convert::teardown(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
+        debug!(
+            service = %command.service,
+            group = %command.group,
+            force = command.change.force,
+            dry_run,
+            "teardown requested"
+        );
+
         // The dry run comes first, because the reasons of `apply` are more precise.
         self.decide_for(&client, Command::Teardown(command.clone()), true)
             .await?;
-        if !ignores_alarms && !command.change.force {
-            self.check_way_back(&command).await?;
+        let mut notes = self
+            .guard_teardown(&mut command, quiet, ignores_alarms)
+            .await
+            .inspect_err(|status| debug!(reason = status.message(), "teardown refused"))?;
+        debug!(service = %command.service, group = %command.group, "teardown guards passed");
+
+        let eureka_instances = self.count_eureka_instances(&command);
+        if eureka_instances > 0 {
+            notes.push(format!(
+                "Eureka has no request that stops an instance, and {} has {eureka_instances}. Stop \
+                 them yourself",
+                command.group
+            ));
         }
-        let mut notes = self.check_unused(&mut command, quiet).await?;
-        let registry = self.cluster.raft.registry();
-        let all = registry
-            .service(&command.service)
-            .into_iter()
-            .flat_map(|service| service.instances());
-        let of_eureka = all
-            .filter(|instance| {
-                *instance.group() == command.group
-                    && instance.metadata().get(eureka::ID_KEY).is_some()
-            })
-            .count() as u32;
-        notes.extend((of_eureka > 0).then(|| format!("Eureka has no request that stops an instance, and {} has {of_eureka}. Stop them yourself", command.group)));
+
         match self
             .decide_for(&client, Command::Teardown(command), dry_run)
             .await?
@@ -153,7 +177,7 @@ impl Operations {
                 warnings,
             } => Ok(TeardownResponse {
                 revision: revision.0,
-                instances: instances.saturating_sub(of_eureka),
+                instances: instances.saturating_sub(eureka_instances),
                 warnings: advice::warnings(&warnings, notes),
                 dry_run,
             }),
@@ -170,6 +194,7 @@ impl Operations {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::adjust(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
+
         match self
             .decide_for(&client, Command::AdjustInstance(command), dry_run)
             .await?
@@ -197,6 +222,7 @@ impl Operations {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::forget(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
+
         match self
             .decide_for(&client, Command::Forget(command), dry_run)
             .await?
@@ -214,11 +240,18 @@ impl Operations {
 
     /// Executes a command, or only checks it.
     pub(super) async fn decide(&self, command: Command, dry_run: bool) -> Result<Outcome, Status> {
-        Ok(if dry_run {
-            self.cluster.raft.dry_run(command).await?
+        let result = if dry_run {
+            self.cluster.raft.dry_run(command).await
         } else {
-            self.cluster.raft.propose(command).await?
-        })
+            self.cluster.raft.propose(command).await
+        };
+
+        match &result {
+            Ok(_) if dry_run => debug!("dry run passed"),
+            Ok(outcome) => log_commit(outcome),
+            Err(error) => debug!(%error, dry_run, "command failed"),
+        }
+        Ok(result?)
     }
 
     /// Finds a release that would get more calls although it is clearly worse. Load is
@@ -230,23 +263,30 @@ impl Operations {
     ) -> Result<(Option<String>, Vec<String>), Status> {
         // During a rollout, `apply` refuses a shift with a better reason, or it is a repair.
         let registry = self.cluster.raft.registry();
-        let services = shift.shifts.iter().map(|shift| shift.service.clone());
-        let services: Vec<_> = services
+        let services: Vec<ServiceName> = shift
+            .shifts
+            .iter()
+            .map(|shift| shift.service.clone())
             .filter(|service| registry.live_canary(service).is_none())
             .collect();
+
         let load = self.monitor.load(&services, LOADS_WITHIN).await;
-        let silent = load.unreachable.iter();
-        let silent = silent.filter(|replica| self.callers.poller.was_serving(**replica));
-        let silent = silent.map(|replica| {
-            format!("replica {replica} did not answer: failed calls that its callers reported are not known")
-        });
-        let mut warnings: Vec<String> = silent.collect();
+        let mut warnings = Vec::new();
+        for replica in load.unreachable.iter() {
+            if self.callers.poller.was_serving(*replica) {
+                warnings.push(format!(
+                    "replica {replica} did not answer: failed calls that its callers reported are \
+                     not known"
+                ));
+            }
+        }
 
         let mut with_findings = BTreeMap::new();
         for name in &services {
             let Ok(view) = self.callers.applied_view(name) else {
                 continue;
             };
+
             let earlier = self.monitor.earlier_calls(&registry, name);
             let now = self.cluster.started.elapsed();
             let is_settled = self.callers.disruptions.settles_within(now, name).is_zero();
@@ -266,11 +306,12 @@ impl Operations {
             Outcome::Shifted(planned) if planned.effect == Effect::Changed => planned.changes,
             _ => return Ok((None, warnings)),
         };
+
         let mut failures = None;
         for change in changes.iter() {
             let name = &change.service;
-            if let Some(((view, earlier, is_settled), service)) =
-                with_findings.get(name).zip(registry.service(name))
+            if let Some((view, earlier, is_settled)) = with_findings.get(name)
+                && let Some(service) = registry.service(name)
             {
                 let evidence = earlier.evidence(view, load.of(name), *is_settled);
                 let objections = error_rate_guard::objections(change, service, &evidence);
@@ -283,26 +324,58 @@ impl Operations {
 
     /// Warnings about the changed settings that connected callers cannot obey.
     async fn find_unsupported(&self, outcome: &Routed) -> Vec<String> {
-        let changes = outcome.changes.iter().filter_map(|change| {
-            let (before, after) = (change.before.as_deref()?, &*change.after);
-            unsupported_settings::may_warn(before, after).then_some((
-                &change.service,
-                before,
-                after,
-            ))
-        });
-        let changes: Vec<_> = changes.collect();
+        let mut changes = Vec::new();
+        for change in outcome.changes.iter() {
+            if let Some(before) = change.before.as_deref()
+                && unsupported_settings::may_warn(before, &change.after)
+            {
+                changes.push((change, before));
+            }
+        }
         if changes.is_empty() {
             return Vec::new();
         }
-        let services: Vec<_> = changes.iter().map(|change| change.0.clone()).collect();
+
+        let services: Vec<_> = changes
+            .iter()
+            .map(|(change, _)| change.service.clone())
+            .collect();
         let acks = self.callers.ack_collector.collect(&services).await;
-        let warnings = changes.into_iter().flat_map(|(service, before, after)| {
+
+        let mut warnings = Vec::new();
+        for (change, before) in changes {
+            let service = &change.service;
             let callers: Vec<_> = acks.callers_of(service).collect();
-            let warnings = unsupported_settings::warnings(before, after, &callers).into_iter();
-            warnings.map(move |warning| format!("{service}: {warning}"))
-        });
-        warnings.collect()
+            for warning in unsupported_settings::warnings(before, &change.after, &callers) {
+                warnings.push(format!("{service}: {warning}"));
+            }
+        }
+        warnings
+    }
+
+    /// Runs the guards of a teardown. Returns their warnings.
+    async fn guard_teardown(
+        &self,
+        teardown: &mut Teardown,
+        quiet: Option<Duration>,
+        ignores_alarms: bool,
+    ) -> Result<Vec<String>, Status> {
+        if !ignores_alarms && !teardown.change.force {
+            self.check_way_back(teardown).await?;
+        }
+        self.check_unused(teardown, quiet).await
+    }
+
+    /// Counts the instances of the group that have registered through Eureka.
+    fn count_eureka_instances(&self, teardown: &Teardown) -> u32 {
+        let registry = self.cluster.raft.registry();
+        registry
+            .service(&teardown.service)
+            .into_iter()
+            .flat_map(|service| service.instances())
+            .filter(|instance| *instance.group() == teardown.group)
+            .filter(|instance| instance.metadata().get(eureka::ID_KEY).is_some())
+            .count() as u32
     }
 
     /// Refuses a teardown while callers may still use the group. Sets the expected route revision
@@ -318,6 +391,7 @@ impl Operations {
         if teardown.change.force {
             return Ok(Vec::new());
         }
+
         let end_streams_after = Duration::from_millis(teardown.end_streams_after_ms);
         let registry = self.cluster.raft.registry();
         let changed_ms = registry
@@ -336,11 +410,14 @@ impl Operations {
             }),
             end_streams_after,
         };
+
         let mut services = vec![teardown.service.clone()];
         services.extend(teardown.service.of_group(&teardown.group));
-        // In this order, so that a call that ends meanwhile is in flight or in the load.
+        // The callers are asked before the load is read. A call that ends meanwhile is then either
+        // in flight or in the load.
         let callers = self.callers.ack_collector.collect(&services).await;
         let load = self.monitor.load(&services, ASK_TIMEOUT).await;
+
         let mut warnings = guard
             .check(&callers, &load)
             .map_err(|in_use| match in_use {
@@ -352,18 +429,59 @@ impl Operations {
                 InUse::ForNow(reason) => unless_forced(Reason::NotReady, reason),
                 InUse::ByName(reason) => unless_forced(Reason::Refused, reason),
             })?;
+
         let bypass = self.check_bypass(&view, &teardown.group).await;
         warnings.extend(bypass.map_err(|reason| unless_forced(Reason::NotReady, reason))?);
         Ok(warnings)
     }
 }
 
+/// Logs the revision of a committed command, and each route that it has changed.
+pub(super) fn log_commit(outcome: &Outcome) {
+    match outcome {
+        Outcome::Shifted(routed) | Outcome::RolledBack(routed) => log_routes(routed),
+        Outcome::Rollout {
+            rollout,
+            joined,
+            routed,
+        } => {
+            debug!(
+                rollout = rollout.id.0,
+                revision = rollout.revision.0,
+                state = ?rollout.state,
+                step = rollout.step,
+                joined,
+                "rollout committed"
+            );
+            log_routes(routed);
+        }
+        Outcome::TornDown { revision, .. }
+        | Outcome::Adjusted { revision, .. }
+        | Outcome::Forgotten { revision, .. } => debug!(revision = revision.0, "command committed"),
+        _ => debug!("command committed"),
+    }
+}
+
+fn log_routes(routed: &Routed) {
+    debug!(revision = routed.revision.0, effect = ?routed.effect, "command committed");
+    for change in routed.changes.iter() {
+        debug!(
+            service = %change.service,
+            revision = change.revision.0,
+            weights = ?change.after.weights,
+            "route committed"
+        );
+    }
+}
+
+/// The revision and the changed routes of an outcome, as a response has them.
 pub(super) fn routed(routed: &Routed) -> (u64, Vec<RouteChange>) {
-    let changes = routed.changes.iter();
-    (
-        routed.revision.0,
-        changes.map(|change| convert::change(change)).collect(),
-    )
+    let changes = routed
+        .changes
+        .iter()
+        .map(|change| convert::change(change))
+        .collect();
+    (routed.revision.0, changes)
 }
 
 pub(super) fn is_dry_run(options: Option<&ChangeOptions>) -> bool {

@@ -37,6 +37,7 @@ pub(crate) fn has_findings(evidence: &Evidence<'_>) -> bool {
         .is_empty()
 }
 
+/// Checks the releases that gain weight in a change against those that lose it.
 pub(crate) fn objections(
     change: &RouteChange,
     service: &Service,
@@ -49,9 +50,11 @@ pub(crate) fn objections(
             .collect()
     };
 
+    let gaining = groups(i64::is_positive);
+    let losing = groups(i64::is_negative);
+
     let mut objections = Objections::default();
-    for finding in evidence.findings_for_change(groups(i64::is_positive), groups(i64::is_negative))
-    {
+    for finding in evidence.findings_for_change(gaining, losing) {
         let Some(group) = finding
             .subject
             .group()
@@ -64,10 +67,10 @@ pub(crate) fn objections(
         if finding.subject.kind() == Kind::InstanceFails {
             objections
                 .warnings
-                .push(calls::of_finding(name, finding).to_string());
+                .push(calls::from_finding(name, finding).to_string());
         } else if refuses(&finding, group, service) {
             objections.refusal.get_or_insert_with(|| {
-                let problem = calls::of_finding(name, finding.clone()).problem();
+                let problem = calls::from_finding(name, finding.clone()).problem();
                 let rollback = advice::action(Verb::Rollback, name.as_str(), group.as_str());
                 format!("in service {name}, {problem}. To take {group} back: {rollback}")
             });
@@ -90,8 +93,9 @@ fn refuses(finding: &Finding, group: &GroupName, service: &Service) -> bool {
 /// rollback is never refused for that, because the operator may know better.
 pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) -> Vec<String> {
     let warnings = changes.iter().filter_map(|change| {
-        let newest = before.rollouts().of(&change.service).next();
+        let newest = before.rollouts().without_bakes(&change.service).next();
         let rollout = newest.filter(|rollout| rollout.is_judged())?;
+
         let mut services = rollout
             .canaries
             .iter()
@@ -99,6 +103,7 @@ pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) ->
         let (_, stored) = services.find(|(canary, _)| {
             canary.service == change.service && gain(change, &canary.group) < 0
         })?;
+
         let problem = stored.analysis?.control_problem;
         (!problem.is_empty()).then(|| format!("this may do harm, because {problem}"))
     });
@@ -128,8 +133,11 @@ pub(crate) fn failing_targets(
     warnings
 }
 
+/// The weight that a group gains in a change. It is negative if the group loses weight.
 fn gain(change: &RouteChange, group: &GroupName) -> i64 {
-    let before = change.before.as_ref();
-    let before = before.map_or(0, |route| route.weights.get(group));
+    let before = change
+        .before
+        .as_ref()
+        .map_or(0, |route| route.weights.get(group));
     i64::from(change.after.weights.get(group)) - i64::from(before)
 }

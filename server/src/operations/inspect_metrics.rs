@@ -30,17 +30,21 @@ impl Operations {
         let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
         let counters = Selector::parse_all(&request.counters).map_err(from_invalid)?;
         client.require_deployer_of(&self.cluster.raft.registry(), &name)?;
+
         self.cluster.raft.operator_read_barrier().await?;
-        let (registry, wanted) = (self.cluster.raft.registry(), &request.instance_id);
+        let registry = self.cluster.raft.registry();
+        let wanted = &request.instance_id;
         let service = registry
             .service(&name)
             .ok_or_else(|| self.cluster.unknown_service(&name))?;
         let instances = service
             .instances()
             .filter(|instance| wanted.is_empty() || instance.id().as_str() == wanted);
+
+        // An instance with an endpoint is preferred, and among those a ready one.
         let instance = instances.min_by_key(|instance| {
             (
-                Endpoint::of(instance).is_err(),
+                Endpoint::from_instance(instance).is_err(),
                 instance.status() != instance::Status::Ready,
             )
         });
@@ -50,28 +54,32 @@ impl Operations {
                 quoted(wanted)
             ))
         })?;
+
         let unreadable = |at: String, error| {
             Status::failed_precondition(format!(
                 "the metrics of instance {}{at} cannot be read: {error}",
                 instance.id()
             ))
         };
-        let endpoint = Endpoint::of(instance).map_err(|error| unreadable(String::new(), error))?;
+        let endpoint =
+            Endpoint::from_instance(instance).map_err(|error| unreadable(String::new(), error))?;
         let scrape = self
             .scraper
             .on_request(instance, &counters, SCRAPE_TIMEOUT)
-            .await;
-        let scrape = scrape.map_err(|error| unreadable(format!(" at {endpoint}"), error))?;
+            .await
+            .map_err(|error| unreadable(format!(" at {endpoint}"), error))?;
+
         Ok(InspectMetricsResponse {
             instance_id: instance.id().to_string(),
             group: instance.group().to_string(),
             endpoint: endpoint.to_string(),
-            metrics: [of_calls(&scrape), of_process(&scrape, &counters)].concat(),
+            metrics: [call_rows(&scrape), process_rows(&scrape, &counters)].concat(),
         })
     }
 }
 
-fn of_calls(scrape: &Scrape) -> Vec<InspectedMetric> {
+/// The rows about the calls that the instance has served.
+fn call_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
     let calls = &scrape.calls;
     let mut served = row(
         "served calls",
@@ -79,25 +87,24 @@ fn of_calls(scrape: &Scrape) -> Vec<InspectedMetric> {
         scrape.served.map(|_| calls.calls().to_string()),
         NO_CALLS,
     );
-    let Some(series) = scrape.served.filter(|_| calls.calls() > 0) else {
-        return vec![
-            served,
-            row(
-                "latency",
-                "latency",
-                None,
-                "it needs a served call that is no probe",
-            ),
-        ];
+    let series = match scrape.served {
+        Some(series) if calls.calls() > 0 => series,
+        _ => {
+            let advice = "it needs a served call that is no probe";
+            return vec![served, row("latency", "latency", None, advice)];
+        }
     };
     served.advice = format!("from {}. Most: {}", series.count, probes::busiest(calls));
+
     let routes = calls
         .methods()
         .filter(|(route, _)| route.as_ref() != OTHER)
         .count();
+
     let all = scrape.since(&Scrape::default()).unwrap_or_default();
     let micros: f64 = all.calls.rows().map(|row| row.sums.micros as f64).sum();
     let mean = (micros > 0.0).then(|| format!("{:.1} ms", micros / 1e3 / calls.calls() as f64));
+
     vec![
         served,
         row(
@@ -115,7 +122,8 @@ fn of_calls(scrape: &Scrape) -> Vec<InspectedMetric> {
     ]
 }
 
-fn of_process(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> {
+/// The rows about the resources of the process, its outgoing calls, and the named counters.
+fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> {
     let value = |metric| {
         scrape.metrics.get(&metric).map(|value| match metric {
             Metric::Cpu => format!("{value:.1} s"),
@@ -124,16 +132,16 @@ fn of_process(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> {
         })
     };
     let known = |metric: Metric, signal| {
-        let advice = format!(
-            "turn on {}, if your exporter has it",
-            Vec::from_iter(metric.series()).join(" or ")
-        );
+        let series: Vec<_> = metric.series().collect();
+        let advice = format!("turn on {}, if your exporter has it", series.join(" or "));
         row(metric.noun(), signal, value(metric), &advice)
     };
+
     let mut rows = vec![known(Metric::Cpu, "cpu")];
     if value(Metric::Compiler).and(value(Metric::Cpu)).is_some() {
         "it is not judged while a new JVM compiles".clone_into(&mut rows[0].advice);
     }
+
     let outgoing = Peer::ALL
         .map(Metric::Outgoing)
         .into_iter()
@@ -143,7 +151,9 @@ fn of_process(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> {
         let advice = "turn on the client metrics of Spring Boot, OpenTelemetry or gRPC, or name your own with --counter";
         rows.push(row("outgoing calls", "outgoing-calls", None, advice));
     }
+
     rows.extend(Metric::LEVELS.map(|metric| known(metric, "growth")));
+
     let named = counters.iter().enumerate();
     rows.extend(named.map(|(index, counter)| {
         let mut row = row(

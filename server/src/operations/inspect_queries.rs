@@ -116,6 +116,7 @@ impl Operations {
             self.prometheus.query(&promql, wall_clock::now_ms()),
         )
         .await;
+
         let (result, found) = match answer {
             Ok(Ok(Some(0.0))) if query.must_not_fall() => (
                 QueryResult::Empty,
@@ -127,7 +128,7 @@ impl Operations {
                 QueryResult::Failed,
                 format!("has failed: {error}. Check Prometheus, and the file of --queries"),
             ),
-            // A rollout gives it more time, so this is no reason for a refusal.
+            // A rollout gives a query more time, so a timeout is no reason for a refusal.
             Err(_) => (
                 QueryResult::Unanswered,
                 format!("was not checked, because Prometheus has not answered within {TIMEOUT:?}"),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tonic::Status;
+use tracing::debug;
 use trimtab_registry::command::{Command, SteerRollout, Target};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::Outcome;
@@ -33,8 +34,8 @@ impl Principal {
     }
 
     /// The client that sent a request.
-    pub(crate) fn of(extensions: &http::Extensions) -> Result<Principal, Status> {
-        let client = ClientConnection::of(extensions)?;
+    pub(crate) fn from_extensions(extensions: &http::Extensions) -> Result<Principal, Status> {
+        let client = ClientConnection::from_extensions(extensions)?;
         let is_limited = client.deployed_services().is_some() || client.deploying_source.is_some();
         Ok(Principal {
             identity: client.proven()?,
@@ -48,12 +49,13 @@ impl Principal {
         registry: &Registry,
         service: &ServiceName,
     ) -> Result<(), Status> {
-        self.deployer
-            .iter()
-            .try_for_each(|deployer| require_owner(deployer, registry, service, ""))
+        match &self.deployer {
+            Some(deployer) => require_owner(deployer, registry, service, ""),
+            None => Ok(()),
+        }
     }
 
-    /// What its certificate proved, for the history.
+    /// The identity that the client's certificate has proved. The history records it.
     pub(super) fn identity(&self) -> Identity {
         self.identity.clone()
     }
@@ -70,7 +72,8 @@ impl Operations {
         if let Some(deployer) = &client.deployer {
             // A follower may not know a rollout that has just started.
             self.cluster.raft.operator_read_barrier().await?;
-            authorize(deployer, &self.cluster.raft.registry(), &mut command)?;
+            authorize(deployer, &self.cluster.raft.registry(), &mut command)
+                .inspect_err(|status| debug!(reason = status.message(), "deployer refused"))?;
         }
         self.decide(command, dry_run).await
     }
@@ -89,6 +92,7 @@ fn authorize(
         );
         return Err(deployer.refusal("Change", None, message));
     }
+
     let alone = |service: &ServiceName| require_owner(deployer, registry, service, "");
     let with_rollout = |service: &ServiceName, rollout: Option<&Arc<Rollout>>| {
         alone(service)?;
@@ -98,6 +102,7 @@ fn authorize(
     };
     // A change of weights ends a live rollout for all its services, and may roll them back.
     let weights = |service: &ServiceName| with_rollout(service, registry.rollouts().live(service));
+
     match command {
         Command::Shift(asked) => asked
             .shifts
@@ -109,18 +114,23 @@ fn authorize(
         Command::Rollback(asked) => asked
             .targets
             .iter()
-            .try_for_each(|one| weights(&one.service)),
+            .try_for_each(|target| weights(&target.service)),
         Command::StartRollout(asked) => asked
             .canaries
             .iter()
-            .try_for_each(|one| weights(&one.service)),
+            .try_for_each(|canary| weights(&canary.service)),
         Command::SteerRollout(asked) => {
             // An abort also takes back a rollout that has ended.
-            let newest = registry.rollouts().of(&asked.service).next();
+            let newest = registry.rollouts().without_bakes(&asked.service).next();
             with_rollout(&asked.service, newest)?;
-            // The id that is added next would count as the name of a release.
-            let checked = newest.map_or(Ok(()), |newest| registry.check_release(newest, asked));
-            checked.map_err(|refusal| from_rejection(refusal.into()))?;
+
+            // The release is checked first, because the id that `pin_rollout` adds would count as
+            // the name of a release.
+            if let Some(newest) = newest {
+                registry
+                    .check_release(newest, asked)
+                    .map_err(|refusal| from_rejection(refusal.into()))?;
+            }
             pin_rollout(asked, newest.map(Arc::as_ref))
         }
         Command::Teardown(asked) => alone(&asked.service),
@@ -144,7 +154,7 @@ fn is_for_sources(command: &Command) -> bool {
     }
 }
 
-/// `why` continues the message of a refusal.
+/// Refuses a client that may not change this service. `why` continues the message of the refusal.
 fn require_owner(
     client: &ClientConnection,
     registry: &Registry,
@@ -154,6 +164,7 @@ fn require_owner(
     let Some(source) = &client.deploying_source else {
         return client.require_deployer_of(name, why);
     };
+
     let instances = || {
         registry
             .service(name)
@@ -176,6 +187,7 @@ fn require_owner(
     } else {
         return Ok(());
     };
+
     let message = format!("source {source} may not change {name}{why}: {problem}");
     Err(client.refusal("Change", Some(name.as_str()), message))
 }

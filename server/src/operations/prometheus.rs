@@ -23,7 +23,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// The most characters of an error of Prometheus that get into a verdict.
 const ERROR_LENGTH_MAX: usize = 200;
 
-/// Each takes one of the files that the replica keeps for itself.
+/// The most requests at once. Each takes one of the files that the replica keeps for itself.
 const REQUESTS_MAX: usize = 4;
 
 #[derive(Debug)]
@@ -48,6 +48,7 @@ impl Prometheus {
                 self.query(control, at_ms).await?,
             ])
         };
+
         let late = |_| Err(format!("Prometheus has not answered within {TIMEOUT:?}"));
         timeout(TIMEOUT, both).await.unwrap_or_else(late)
     }
@@ -66,23 +67,29 @@ impl Prometheus {
         let request = Request::post(&self.url)
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
             .header(USER_AGENT, "trimtab");
+
         let (head, body) = send(request.body(form).map_err(with_causes)?)
             .await?
             .into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| {
-            format!("its answer cannot be read, or has over {ANSWER_BYTES_MAX} bytes: {error}")
-        })?;
-        value(head.status, &body.to_bytes())
+
+        let body = Limited::new(body, ANSWER_BYTES_MAX)
+            .collect()
+            .await
+            .map_err(|error| {
+                format!("its answer cannot be read, or has over {ANSWER_BYTES_MAX} bytes: {error}")
+            })?;
+        parse_value(head.status, &body.to_bytes())
     }
 }
 
-fn value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, String> {
+/// Reads the single value of an answer of Prometheus.
+fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, String> {
     let answer: Value = serde_json::from_slice(body).unwrap_or_default();
     if let Some(error) = answer["error"].as_str() {
         let printable = error.chars().filter(|character| is_printable(*character));
         return Err(printable.take(ERROR_LENGTH_MAX).collect());
     }
+
     let result = &answer["data"]["result"];
     let series = result.as_array().map_or(&[][..], Vec::as_slice);
     let pair = match (answer["data"]["resultType"].as_str(), series) {
@@ -96,6 +103,7 @@ fn value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, String> {
             ));
         }
     };
+
     match pair[1].as_str().and_then(|text| text.parse::<f64>().ok()) {
         // A window without calls gives 0 / 0, or rarely another number divided by 0.
         Some(value) if !value.is_finite() => Ok(None),
@@ -112,7 +120,7 @@ mod tests {
     fn only_one_finite_number_is_a_value() {
         let read = |kind: &str, result: &str| {
             let body = format!(r#"{{"data":{{"resultType":"{kind}","result":{result}}}}}"#);
-            value(StatusCode::OK, body.as_bytes()).map_err(drop)
+            parse_value(StatusCode::OK, body.as_bytes()).map_err(drop)
         };
         assert_eq!(read("vector", r#"[{"value":[1,"0.5"]}]"#), Ok(Some(0.5)));
         assert_eq!(read("scalar", r#"[1,"2"]"#), Ok(Some(2.0)));
@@ -122,6 +130,6 @@ mod tests {
         assert_eq!(read("scalar", r#"[1,"-1"]"#), Err(()));
         assert_eq!(read("vector", "[{},{}]"), Err(()));
         assert_eq!(read("matrix", "[]"), Err(()));
-        assert!(value(StatusCode::OK, b"<html>").is_err());
+        assert!(parse_value(StatusCode::OK, b"<html>").is_err());
     }
 }

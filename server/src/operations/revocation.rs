@@ -39,6 +39,7 @@ impl Operations {
                 refuse_member(self, identity)?;
             }
         }
+
         let change = Change {
             author: Author {
                 actor: Actor::parse(&request.actor).map_err(from_invalid)?,
@@ -53,12 +54,14 @@ impl Operations {
                     .any(|identity| is_operator(self, identity)),
             ..Change::default()
         };
+
         let is_replica = identities.iter().any(|identity| is_replica(self, identity));
         let connections = if request.restore {
             0
         } else {
             count_connections(self, &identities).await
         };
+
         let command = Command::Revoke(Revoke {
             identities,
             restore: request.restore,
@@ -66,8 +69,10 @@ impl Operations {
         });
         match self.cluster.raft.propose(command).await? {
             Outcome::Revoked { changed, removed } => {
-                let instances = removed.iter().take(INSTANCES_MAX);
-                let instances = instances.map(|key| format!("{}/{}", key.service, key.instance));
+                let instances = removed
+                    .iter()
+                    .take(INSTANCES_MAX)
+                    .map(|key| format!("{}/{}", key.service, key.instance));
                 Ok(RevokeResponse {
                     changed,
                     connections,
@@ -84,11 +89,14 @@ impl Operations {
     pub(crate) async fn list_revoked(&self) -> Result<ListRevokedResponse, Status> {
         self.cluster.raft.operator_read_barrier().await?;
         let registry = self.cluster.raft.registry();
-        let revoked = registry.revoked().iter();
-        let revoked = revoked.map(|(identity, change)| Revocation {
-            identity: identity.to_string(),
-            change: Some(convert::cluster_change(change)),
-        });
+
+        let revoked = registry
+            .revoked()
+            .iter()
+            .map(|(identity, change)| Revocation {
+                identity: identity.to_string(),
+                change: Some(convert::cluster_change(change)),
+            });
         Ok(ListRevokedResponse {
             revoked: revoked.collect(),
         })
@@ -115,12 +123,15 @@ fn identities(text: &str) -> Result<Vec<Identity>, Status> {
         .collect()
 }
 
-/// The connections of identities to all replicas. Only those to this replica, if another one hangs.
+/// Counts the connections of these identities to all replicas. If another replica hangs, only the
+/// connections to this one count.
 async fn count_connections(operations: &Operations, identities: &[Identity]) -> u32 {
-    let clients = match timeout(COUNT_TIMEOUT, clients::of_all(&operations.monitor, false)).await {
+    let clients = match timeout(COUNT_TIMEOUT, clients::list_all(&operations.monitor, false)).await
+    {
         Ok(all) => all.clients,
-        Err(_) => clients::own(&operations.monitor, false).clients,
+        Err(_) => clients::list_local(&operations.monitor, false).clients,
     };
+
     let is_meant = |client: &&ConnectedClient| {
         let found = Identity::parse(&client.identity);
         let is_revoked = |name: &str| identities.iter().any(|revoked| revoked.as_str() == name);
@@ -139,14 +150,17 @@ fn with_role(operations: &Operations, identities: Vec<Identity>) -> Result<Vec<I
     let Some(tls) = operations.net.tls.as_deref() else {
         return Ok(identities);
     };
+
     let has_role = |identity: &Identity| tls.roles.role(&identity.as_str().into()).is_some();
     let (accepted, others): (Vec<_>, Vec<_>) = identities.into_iter().partition(has_role);
-    match others.first().filter(|_| accepted.is_empty()) {
-        None => Ok(accepted),
-        Some(identity) => Err(Status::failed_precondition(format!(
+    if accepted.is_empty()
+        && let Some(identity) = others.first()
+    {
+        return Err(Status::failed_precondition(format!(
             "no replica accepts a certificate of {identity} anyway. `trimtab auth callers` shows the identities of connected clients"
-        ))),
+        )));
     }
+    Ok(accepted)
 }
 
 fn is_replica(operations: &Operations, identity: &Identity) -> bool {
@@ -166,13 +180,14 @@ fn refuse_member(operations: &Operations, identity: &Identity) -> Result<(), Sta
     let Some(tls) = operations.net.tls.as_deref() else {
         return Ok(());
     };
+
     let status = operations.cluster.raft.status();
     let members = &status.borrow().members.membership;
     let own = Identity::parse(tls.credentials.current().identity().as_str());
     let is_own = own.is_ok_and(|own| own.names().any(|name| name == identity.as_str()));
     let own_role = tls.roles.role(tls.credentials.current().identity());
-    Err(Status::failed_precondition(
-        match tls.roles.role(&identity.as_str().into()) {
+
+    let reason = match tls.roles.role(&identity.as_str().into()) {
             Some(Role::Replica(Some(id))) if members.get(id).is_some() => format!(
                 "{identity} belongs to replica {id}, which is a member. First remove it: trimtab cluster remove {id}"
             ),
@@ -181,6 +196,6 @@ fn refuse_member(operations: &Operations, identity: &Identity) -> Result<(), Sta
             }
             _ if is_own => format!("{identity} is also in the certificate of this replica"),
             _ => return Ok(()),
-        },
-    ))
+};
+    Err(Status::failed_precondition(reason))
 }

@@ -9,7 +9,7 @@ use rand::seq::SliceRandom as _;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 use tonic::Status;
-use tracing::{debug, info};
+use tracing::{Instrument as _, debug, debug_span, info};
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_proto::internal::v1::TablePeriod;
@@ -22,6 +22,7 @@ use trimtab_registry::state::Registry;
 use trimtab_rollout::{Controller, Decision, QueryTarget, ScrapeTarget, TICK};
 
 use crate::operations::Operations;
+use crate::operations::changes::log_commit;
 use crate::operations::principal::Principal;
 use crate::tasks::{joined, ticks};
 use crate::wall_clock;
@@ -47,41 +48,68 @@ impl Drop for EndAnalysis {
 pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     *operations.monitor.analysis.lock() = Some(Controller::new(term));
     let _end = EndAnalysis(Arc::clone(&operations.monitor.analysis));
+
+    // Queries, commits and teardowns run in separate tasks, so that a slow one does not delay the
+    // analysis.
+    let mut tasks = JoinSet::new();
+    let mut scrapes = Scrapes::new();
     let mut ticks = ticks(TICK);
-    // Tasks of their own, so that a slow commit or teardown does not delay the analysis.
-    let (mut tasks, mut scrapes) = (JoinSet::new(), Scrapes::new());
     loop {
         ticks.tick().await;
         while tasks.try_join_next().map(joined).is_some() {}
+
         for target in due_queries(&operations) {
-            let (prometheus, controller) = (
-                Arc::clone(&operations.prometheus),
-                Arc::clone(&operations.monitor.analysis),
-            );
-            tasks.spawn(async move {
-                let result = prometheus.ask(&target).await;
-                if let Some(controller) = controller.lock().as_mut() {
-                    controller.add_answer(&target, result);
-                }
-            });
+            spawn_query(&operations, target, &mut tasks);
         }
         for decision in tick(&operations, term, &mut scrapes).await {
-            let operations = operations.clone();
-            match decision {
-                Decision::Move(command) => tasks.spawn(propose(operations, command)),
-                Decision::TearDown { id, service, group } => {
-                    let request = TeardownRequest {
-                        service: service.to_string(),
-                        group: group.to_string(),
-                        ..TeardownRequest::default()
-                    };
-                    tasks.spawn(tear_down(operations, id, request))
-                }
-            };
+            spawn_decision(Arc::clone(&operations), decision, &mut tasks);
         }
     }
 }
 
+/// Sends a query to Prometheus, and gives the answer to the controller.
+fn spawn_query(operations: &Operations, target: QueryTarget, tasks: &mut JoinSet<()>) {
+    let prometheus = Arc::clone(&operations.prometheus);
+    let controller = Arc::clone(&operations.monitor.analysis);
+    tasks.spawn(async move {
+        let result = prometheus.ask(&target).await;
+        if let Some(controller) = controller.lock().as_mut() {
+            controller.add_answer(&target, result);
+        }
+    });
+}
+
+/// Carries out a decision of the controller.
+fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut JoinSet<()>) {
+    match decision {
+        Decision::Move(command) => {
+            debug!(
+                rollout = command.id.0,
+                to = ?command.to,
+                cause = ?command.finding.cause,
+                reason = command.finding.message.as_str(),
+                "rollout move decided"
+            );
+
+            let span = debug_span!("rollout_move", rollout = command.id.0);
+            tasks.spawn(propose(operations, command).instrument(span));
+        }
+        Decision::TearDown { id, service, group } => {
+            debug!(rollout = id.0, %service, %group, "teardown of a control is due");
+
+            let request = TeardownRequest {
+                service: service.to_string(),
+                group: group.to_string(),
+                ..TeardownRequest::default()
+            };
+            let span = debug_span!("rollout_teardown", rollout = id.0, %service, %group);
+            tasks.spawn(tear_down(operations, id, request).instrument(span));
+        }
+    }
+}
+
+/// Polls the replicas, lets the controller judge the intervals that are due, and starts the next
+/// scrapes.
 async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<Decision> {
     let registry = operations.cluster.raft.registry();
     let services = match operations.monitor.analysis.lock().as_mut() {
@@ -91,21 +119,21 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
     if registry.rollouts().open().len() == 0 {
         return Vec::new();
     }
+
     let (poll, behind) = tokio::join!(
         operations
             .callers
             .poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT),
         with_polling_callers_behind(operations, &registry, &services)
     );
-    let (controller, now_ms) = (
-        Arc::clone(&operations.monitor.analysis),
-        wall_clock::now_ms(),
-    );
-    let scraped = Vec::from_iter(std::iter::from_fn(|| scrapes.try_join_next()).filter_map(joined));
-    let (reports, started) = (
-        Arc::clone(&operations.callers.reports),
-        operations.cluster.started,
-    );
+
+    let controller = Arc::clone(&operations.monitor.analysis);
+    let now_ms = wall_clock::now_ms();
+    let scraped: Vec<_> = std::iter::from_fn(|| scrapes.try_join_next())
+        .filter_map(joined)
+        .collect();
+    let reports = Arc::clone(&operations.callers.reports);
+    let started = operations.cluster.started;
     let troubled = operations.monitor.troubled_services();
     let judge = move || {
         let mut controller = controller.lock();
@@ -113,10 +141,12 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         let controller = controller
             .as_mut()
             .filter(|controller| controller.term() == term)?;
+
         controller.await_callers(&registry, &behind);
         for (target, at, result) in scraped {
             controller.add_scrape(&target, at, result);
         }
+
         let targets = controller.scrape_targets(&registry);
         let decisions = controller.judge(&registry, &poll, &troubled, now_ms);
         for (service, group, load) in controller.take_scraped() {
@@ -127,10 +157,12 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
     let (mut targets, decisions) = joined(spawn_blocking(judge).await)
         .flatten()
         .unwrap_or_default();
-    // If scrapes must be skipped, they are not always those of the same instances.
+
+    // The order is random, so that skipped scrapes are not always those of the same instances.
     targets.shuffle(&mut rand::rng());
     for mut target in targets {
-        let (scraper, started) = (Arc::clone(&operations.scraper), operations.cluster.started);
+        let scraper = Arc::clone(&operations.scraper);
+        let started = operations.cluster.started;
         scrapes.spawn(async move {
             let result = scraper.for_rollout(&mut target).await;
             (target, started.elapsed(), result)
@@ -140,7 +172,8 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
 }
 
 fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
-    let (registry, queries) = (operations.cluster.raft.registry(), &operations.queries);
+    let registry = operations.cluster.raft.registry();
+    let queries = &operations.queries;
     match operations.monitor.analysis.lock().as_mut() {
         Some(controller) => controller.due_queries(&registry, queries, wall_clock::now_ms()),
         None => Vec::new(),
@@ -167,6 +200,7 @@ async fn with_polling_callers_behind(
     if recent.is_empty() {
         return Vec::new();
     }
+
     if let Ok(acks) = timeout(
         POLL_TIMEOUT,
         operations.callers.ack_collector.count(&recent, revisions),
@@ -179,13 +213,25 @@ async fn with_polling_callers_behind(
 }
 
 async fn propose(operations: Arc<Operations>, command: MoveRollout) {
-    let (rollout, to, reason) = (command.id.0, command.to, command.finding.message.clone());
-    match operations
+    let rollout = command.id.0;
+    let to = command.to;
+    let reason = command.finding.message.clone();
+    debug!(
+        term = command.term,
+        from_revision = command.from.0,
+        ?to,
+        "proposing a rollout move"
+    );
+
+    let result = operations
         .cluster
         .raft
         .propose(Command::MoveRollout(command))
-        .await
-    {
+        .await;
+    if let Ok(outcome) = &result {
+        log_commit(outcome);
+    }
+    match result {
         Ok(_) if to == Move::Stay => {}
         Ok(_) => info!(rollout, ?to, reason, "rollout moved"),
         Err(error) => debug!(rollout, ?to, %error, "rollout not moved yet"),
@@ -198,9 +244,12 @@ async fn tear_down(operations: Arc<Operations>, id: Revision, mut request: Teard
         reason: "the time of --teardown-after is over".to_owned(),
         ..ChangeOptions::default()
     });
-    if let Err(refusal) = tear_down_if_healthy(&operations, request).await
-        && let Some(controller) = operations.monitor.analysis.lock().as_mut()
-    {
+
+    let Err(refusal) = tear_down_if_healthy(&operations, request).await else {
+        return;
+    };
+    debug!(reason = refusal.message(), "control not torn down yet");
+    if let Some(controller) = operations.monitor.analysis.lock().as_mut() {
         controller.teardown_refused(id, refusal.message());
     }
 }
@@ -220,6 +269,7 @@ async fn tear_down_if_healthy(
         let reason = format!("the service has an alarm: {}", alarm.message);
         return Err(Status::failed_precondition(reason));
     }
+
     operations.teardown(Principal::registry(), request).await?;
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Starts and steers rollouts.
 
 use tonic::Status;
+use tracing::debug;
 use trimtab_proto::v1::{
     self, StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest, SteerRolloutResponse,
 };
@@ -16,6 +17,14 @@ use crate::operations::error_rate_guard;
 use crate::operations::principal::Principal;
 use crate::wall_clock;
 
+/// The outcome of a command about a rollout, prepared for a response.
+struct DescribedOutcome {
+    rollout: v1::Rollout,
+    /// Whether the request has joined a rollout that was already running.
+    joined: bool,
+    routed: Routed,
+}
+
 impl Operations {
     /// Starts a rollout, or joins the one with the same canaries.
     pub(crate) async fn start_rollout(
@@ -26,12 +35,17 @@ impl Operations {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::start_rollout(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
+        for canary in &command.canaries {
+            debug!(service = %canary.service, group = %canary.group, dry_run, "rollout requested");
+        }
+
         trimtab_rollout::check_queries(&command.plan, &self.queries).map_err(from_invalid)?;
         let unmoved = command
             .canaries
             .iter()
             .find_map(|canary| self.instances.imported.lock().warning(&canary.service));
         if let Some(reason) = unmoved {
+            debug!(%reason, "rollout refused");
             return Err(Status::failed_precondition(format!(
                 "{reason}, and a rollout cannot judge them. Move or stop them first"
             )));
@@ -45,7 +59,12 @@ impl Operations {
             Outcome::Rollout { rollout, .. } => trimtab_rollout::signal_rules(&rollout.plan),
             _ => Vec::new(),
         };
-        let (mut rollout, joined, outcome) = self.describe_outcome(outcome).await?;
+
+        let DescribedOutcome {
+            mut rollout,
+            joined,
+            routed: outcome,
+        } = self.describe_outcome(outcome).await?;
         self.monitor.warn_of_dns_callers(&mut rollout).await;
         Ok(StartRolloutResponse {
             rollout: Some(rollout),
@@ -66,11 +85,18 @@ impl Operations {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::steer_rollout(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
+        debug!(service = %command.service, action = ?command.action, dry_run, "steering requested");
+
         let before = self.cluster.raft.registry();
         let outcome = self
             .decide_for(&client, Command::SteerRollout(command), dry_run)
             .await?;
-        let (rollout, _, outcome) = self.describe_outcome(outcome).await?;
+
+        let DescribedOutcome {
+            rollout,
+            routed: outcome,
+            ..
+        } = self.describe_outcome(outcome).await?;
         let warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
         Ok(SteerRolloutResponse {
             rollout: Some(rollout),
@@ -80,10 +106,7 @@ impl Operations {
         })
     }
 
-    async fn describe_outcome(
-        &self,
-        outcome: Outcome,
-    ) -> Result<(v1::Rollout, bool, Routed), Status> {
+    async fn describe_outcome(&self, outcome: Outcome) -> Result<DescribedOutcome, Status> {
         let Outcome::Rollout {
             rollout,
             joined,
@@ -92,12 +115,14 @@ impl Operations {
         else {
             return Err(unexpected_outcome(&outcome));
         };
+
         let registry = self.cluster.raft.registry();
         let described = self
             .monitor
             .describe_rollouts(&registry, &[&rollout], None)
             .await;
         let mut described = described.into_iter().next().unwrap_or_default();
+
         // After a dry run, the registry does not have the new weights.
         for change in routed
             .changes
@@ -111,6 +136,11 @@ impl Operations {
                 target.basis_points = change.after.weights.get(&canary.group);
             }
         }
-        Ok((described, joined, routed))
+
+        Ok(DescribedOutcome {
+            rollout: described,
+            joined,
+            routed,
+        })
     }
 }

@@ -40,9 +40,10 @@ const BURST: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Scraper {
     connector: Connector,
-    usual: Pool,
+    normal: Pool,
+    /// The pool for the instances whose last scrape was slow or large.
     costly: Pool,
-    /// For the requests of operators.
+    /// The pool for the requests of operators.
     requested: Pool,
 }
 
@@ -50,7 +51,7 @@ pub struct Scraper {
 struct Pool {
     connections: Semaphore,
     large: Semaphore,
-    /// When the bytes so far would be read at the highest rate.
+    /// The time at which the bytes so far would have been read at [`BYTES_PER_SECOND`].
     due: Mutex<Instant>,
 }
 
@@ -59,12 +60,11 @@ impl Scraper {
     /// client could make the replica send requests to ports that only this machine reaches.
     pub(crate) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Arc<Scraper> {
         // Each connection takes one of the files that the replica keeps for itself.
-        let [usual, costly, requested] = [48, 24, 20].map(Pool::new);
         Arc::new(Scraper {
             connector: Connector::new(credentials, allows_loopback),
-            usual,
-            costly,
-            requested,
+            normal: Pool::new(48),
+            costly: Pool::new(24),
+            requested: Pool::new(20),
         })
     }
 
@@ -76,15 +76,18 @@ impl Scraper {
         let pool = if target.is_costly {
             &self.costly
         } else {
-            &self.usual
+            &self.normal
         };
         let _permit = pool.turn(SCRAPE_TIMEOUT).await?;
-        let (started, mut bytes) = (Instant::now(), 0);
+
+        let started = Instant::now();
+        let mut bytes = 0;
         let result = timeout(
             SCRAPE_TIMEOUT,
             self.read(pool, &target.instance, &target.counters, &mut bytes),
         )
         .await;
+
         target.is_costly = started.elapsed() > SLOW || bytes > LARGE_BYTES;
         result.unwrap_or(Err(ScrapeError::Timeout))
     }
@@ -112,9 +115,11 @@ impl Scraper {
         counters: &[Selector],
         bytes: &mut usize,
     ) -> Result<Scrape, ScrapeError> {
-        let endpoint = Endpoint::of(instance)?;
+        let endpoint = Endpoint::from_instance(instance)?;
         let (mut body, _connection) = self.connector.get(&endpoint).await?;
-        let (mut parser, mut large) = (Parser::new(endpoint.probes, counters.to_vec()), None);
+
+        let mut parser = Parser::new(endpoint.probes, counters.to_vec());
+        let mut large = None;
         while let Some(frame) = body.frame().await {
             let data = frame.map_err(failed)?.into_data().unwrap_or_default();
             *bytes += data.len();
@@ -122,6 +127,7 @@ impl Scraper {
             if *bytes > LARGE_BYTES && large.is_none() {
                 large = Some(pool.large.try_acquire().map_err(|_| ScrapeError::Skipped)?);
             }
+
             parser.feed(&data)?;
             yield_now().await;
         }
@@ -138,6 +144,7 @@ impl Pool {
         }
     }
 
+    /// Waits for a free connection, and until the token bucket allows more bytes.
     async fn turn(&self, within: Duration) -> Result<SemaphorePermit<'_>, ScrapeError> {
         let turn = async {
             let permit = self.connections.acquire().await.ok();

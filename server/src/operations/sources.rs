@@ -20,9 +20,10 @@ impl Operations {
         request: AllowSourceRequest,
     ) -> Result<SourceChange, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::allow_source(request, client, wall_clock::now_ms());
-        let command = Command::AllowSource(command.map_err(from_invalid)?);
-        self.change_source(command, dry_run).await
+        let command =
+            convert::allow_source(request, client, wall_clock::now_ms()).map_err(from_invalid)?;
+        self.change_source(Command::AllowSource(command), dry_run)
+            .await
     }
 
     /// Removes the instances of a source.
@@ -32,9 +33,10 @@ impl Operations {
         request: RemoveSourceRequest,
     ) -> Result<SourceChange, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::remove_source(request, client, wall_clock::now_ms());
-        let command = Command::RemoveSource(command.map_err(from_invalid)?);
-        self.change_source(command, dry_run).await
+        let command =
+            convert::remove_source(request, client, wall_clock::now_ms()).map_err(from_invalid)?;
+        self.change_source(Command::RemoveSource(command), dry_run)
+            .await
     }
 
     async fn change_source(&self, command: Command, dry_run: bool) -> Result<SourceChange, Status> {

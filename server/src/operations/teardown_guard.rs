@@ -48,7 +48,8 @@ impl TeardownCheck<'_> {
         callers: &ClusterAcks,
         load: &ClusterLoad,
     ) -> Result<Vec<String>, InUse> {
-        let (service, group) = (self.service, self.group);
+        let service = self.service;
+        let group = self.group;
         let services = std::slice::from_ref(service);
         let mut acks = callers.acks_by(Returned::ByTime, services, self.route_revision);
         let mut warnings = Vec::new();
@@ -73,9 +74,12 @@ impl TeardownCheck<'_> {
                 acks.reasons_to_wait.join("; ")
             )));
         }
-        let by_name = service.of_group(group);
-        let by_name = by_name.iter().flat_map(|name| callers.callers_of(name));
-        let by_name: Vec<_> = by_name.collect();
+
+        let group_name = service.of_group(group);
+        let by_name: Vec<_> = group_name
+            .iter()
+            .flat_map(|name| callers.callers_of(name))
+            .collect();
         if let Some(caller) = by_name.first() {
             return Err(InUse::ByName(format!(
                 "{} callers use group {group} by its name, {group}.{service}. One is {} on replica {}. Stop them",
@@ -84,6 +88,7 @@ impl TeardownCheck<'_> {
                 caller.replica,
             )));
         }
+
         let in_flight = calls_in_flight(&callers.in_flight(service, group));
         if let Some(in_flight) = &in_flight
             && self.end_streams_after.is_zero()
@@ -92,7 +97,12 @@ impl TeardownCheck<'_> {
                 "group {group} of service {service} has {in_flight}. Wait until they end, or let the registry wait: trimtab teardown {service} {group} --end-streams-after 10m"
             )));
         }
-        if let Some(replica) = (load.unreachable.iter()).find(|id| !acks.written_off.contains(id)) {
+
+        if let Some(replica) = load
+            .unreachable
+            .iter()
+            .find(|id| !acks.written_off.contains(id))
+        {
             return Err(InUse::ForNow(format!(
                 "replica {replica} did not say when group {group} of service {service} was last called. Try again"
             )));
@@ -107,6 +117,7 @@ impl TeardownCheck<'_> {
                 self.quiet.as_secs_f64(),
             )));
         }
+
         let warning = in_flight.map(|in_flight| {
             format!(
                 "group {group} has {in_flight}. Its instances are told to stop when these calls have ended, after {} s at the latest, also if you interrupt this command",
@@ -121,19 +132,24 @@ impl TeardownCheck<'_> {
 /// A text such as `12 calls in flight from 2 callers: "web-1" (8), "web-2" (4)`; `None` without
 /// calls in flight. The callers with the most calls come first.
 fn calls_in_flight(callers: &[(&str, u64)]) -> Option<String> {
-    let (first, others) = callers.split_first()?;
+    if callers.is_empty() {
+        return None;
+    }
+
     let total = callers
         .iter()
         .fold(0, |sum: u64, (_, calls)| sum.saturating_add(*calls));
     let plural = |number: u64| if number == 1 { "" } else { "s" };
-    let named = std::iter::once(first).chain(others).take(NAMED_MAX);
-    let named: Vec<String> = named
+    let named: Vec<String> = callers
+        .iter()
+        .take(NAMED_MAX)
         .map(|(name, calls)| format!("{} ({calls})", quoted(name)))
         .collect();
     let more = match callers.len().saturating_sub(NAMED_MAX) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
+
     Some(format!(
         "{total} call{} in flight from {} caller{}: {}{more}",
         plural(total),

@@ -14,6 +14,7 @@ impl Operations {
     /// failed its last bake.
     pub(super) async fn check_way_back(&self, teardown: &Teardown) -> Result<(), Status> {
         let Teardown { service, group, .. } = teardown;
+
         let registry = self.cluster.raft.registry();
         let successor = registry.service(service).and_then(|service| {
             let mut weighted = service.route()?.weights.iter().map(|(name, _)| name);

@@ -208,6 +208,7 @@ impl Logged {
             changes: changes.collect(),
             context: context.encode_to_vec().into(),
         };
+
         let LoggedContext { added, record } = context;
         Self {
             conf,
@@ -233,26 +234,30 @@ impl Logged {
         }
         for step in &conf.changes {
             if ConfChangeType::try_from(step.change_type).is_err() || step.node_id == 0 {
-                let (kind, id) = (step.change_type, step.node_id);
+                let kind = step.change_type;
+                let id = step.node_id;
                 return Err(malformed(format!("it does {kind} to replica {id}")));
             }
         }
-        let context = LoggedContext::decode(conf.context.clone());
-        let LoggedContext { added, record } =
-            context.map_err(|error| malformed(error.to_string()))?;
+
+        let LoggedContext { added, record } = LoggedContext::decode(conf.context.clone())
+            .map_err(|error| malformed(error.to_string()))?;
         if let Some(flaw) = added
             .iter()
             .find_map(|(id, member)| member_flaw(*id, member))
         {
             return Err(malformed(flaw));
         }
-        let takes_in = |id: u64| {
-            let mut steps = conf.changes.iter();
-            steps.any(|s| s.node_id == id && s.change_type() != ConfChangeType::RemoveNode)
+
+        let is_added = |id: u64| {
+            conf.changes
+                .iter()
+                .any(|step| step.node_id == id && step.change_type() != ConfChangeType::RemoveNode)
         };
-        if let Some(id) = added.keys().find(|id| !takes_in(**id)) {
+        if let Some(id) = added.keys().find(|id| !is_added(**id)) {
             return Err(malformed(format!("it does not add replica {id}")));
         }
+
         Ok(Self {
             conf,
             added,

@@ -155,27 +155,31 @@ impl Handle {
         &self,
         commands: &[Command],
     ) -> Result<Vec<Result<Outcome, ProposeError>>, ProposeError> {
-        let priority = Priority::of(commands);
+        let priority = Priority::from_commands(commands);
         if priority == Priority::Normal {
             self.room_for(commands.len())?;
         }
-        let commands: Result<Vec<Bytes>, _> = commands
+
+        let commands = commands
             .iter()
             .map(|command| self.encode(command))
-            .collect();
-        let commands = commands?;
+            .collect::<Result<Vec<Bytes>, _>>()?;
+
         let began = Instant::now();
         let deadline = began + LEADER_TIMEOUT;
         let refused = |_| Err(ProposeError::NotLeader { leader: None });
         let mut results: Vec<_> = commands.iter().map(refused).collect();
+        // The positions of the commands that no leader has accepted yet.
         let mut left: Vec<usize> = (0..commands.len()).collect();
+
         loop {
-            let taken = left.iter().map(|at| commands[*at].clone()).collect();
-            let error = match self.submit(taken, priority, deadline).await {
+            let batch = left.iter().map(|at| commands[*at].clone()).collect();
+            let error = match self.submit(batch, priority, deadline).await {
                 Ok(answers) => {
                     for (at, answer) in left.iter().zip(answers) {
                         results[*at] = answer;
                     }
+
                     // Commands that the last leader did not accept are proposed again to the new
                     // one.
                     left.retain(|at| matches!(results[*at], Err(ProposeError::NotLeader { .. })));
@@ -184,6 +188,7 @@ impl Handle {
                         self.inner.commit_seconds.observe(seconds);
                         return Ok(results);
                     }
+
                     if Instant::now() < deadline {
                         sleep(RETRY_PAUSE).await;
                         continue;
@@ -192,6 +197,8 @@ impl Handle {
                 }
                 Err(error) => error,
             };
+
+            // If some commands have a result already, the error applies only to the others.
             if left.len() == commands.len() {
                 return Err(error);
             }
@@ -312,6 +319,7 @@ impl Handle {
         leader_deadline: Instant,
     ) -> Result<Vec<Result<Outcome, ProposeError>>, ProposeError> {
         self.await_leader(leader_deadline).await?;
+
         let with_channel = |command| {
             let (reply, answer) = oneshot::channel();
             ((command, reply), answer)
@@ -322,6 +330,7 @@ impl Handle {
             Priority::High => Input::ProposeFirst(proposals),
         };
         self.queue(input, priority)?;
+
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
         let mut results = Vec::with_capacity(answers.len());
         for answer in answers {
@@ -356,8 +365,12 @@ impl Handle {
 
     /// Encodes a command for the log, if every replica can apply it.
     fn encode(&self, command: &Command) -> Result<Bytes, ProposeError> {
-        let checked = self.inner.registry.borrow().check_cluster_version(command);
-        checked.map_err(ProposeError::Rejected)?;
+        self.inner
+            .registry
+            .borrow()
+            .check_cluster_version(command)
+            .map_err(ProposeError::Rejected)?;
+
         let bytes = encode_command(command);
         if bytes.len() > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge {
@@ -365,6 +378,7 @@ impl Handle {
                 max: COMMAND_BYTES_MAX,
             });
         }
+
         // A committed command that cannot be decoded would stop every replica.
         decode_command(&bytes)?;
         Ok(bytes)
@@ -395,6 +409,7 @@ impl Handle {
         } else {
             Err(TrySendError::Full(input))
         };
+
         queued.map_err(|error| {
             waiting.fetch_sub(weight, Ordering::Relaxed);
             match error {
@@ -423,17 +438,22 @@ impl Handle {
 
     /// The error for a missing quorum. It names the members that do not answer.
     fn unavailable(&self) -> ProposeError {
-        let (peers, status) = (&self.inner.peers, self.inner.status.borrow().clone());
+        let peers = &self.inner.peers;
+        let status = self.inner.status.borrow().clone();
         let table = peers.table().borrow().clone();
-        let silent = peers
+
+        let silent: Vec<String> = peers
             .ids()
             .into_iter()
-            .filter(|id| !table.get(id).is_some_and(PeerState::is_answering));
-        let others = match Vec::from_iter(silent.map(|id| id.to_string())).as_slice() {
+            .filter(|id| !table.get(id).is_some_and(PeerState::is_answering))
+            .map(|id| id.to_string())
+            .collect();
+        let others = match silent.as_slice() {
             [] => format!("the replicas elect a leader in term {}", status.term),
             [one] => format!("replica {one} does not answer"),
             several => format!("replicas {} do not answer", several.join(", ")),
         };
+
         let reason = match &status.halted {
             Some(reason) => format!("{others}; replica {}: {reason}", status.id),
             None => others,

@@ -22,7 +22,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 32;
 #[derive(Debug)]
 pub struct Log {
     hard_state: HardState,
-    /// Without its data.
+    /// The latest snapshot, without its data.
     snapshot: Snapshot,
     snapshot_bytes: u64,
     /// The last entry that was removed. `entries` begin after it.
@@ -87,6 +87,7 @@ impl Log {
         let Some(first) = entries.first() else {
             return;
         };
+
         let keep = first.index.saturating_sub(self.first());
         self.entries
             .truncate(usize::try_from(keep).unwrap_or(usize::MAX));
@@ -100,16 +101,20 @@ impl Log {
             term: snapshot.get_metadata().term,
         };
         self.entries = VecDeque::new();
-        (self.snapshot, self.snapshot_bytes) = without_data(snapshot);
+        let (snapshot, snapshot_bytes) = without_data(snapshot);
+        self.snapshot = snapshot;
+        self.snapshot_bytes = snapshot_bytes;
     }
 
     /// Sets a newer snapshot of this replica, and removes the entries up to `base`.
     pub fn compact(&mut self, snapshot: SnapshotMetadata, snapshot_bytes: u64, base: LogPosition) {
-        let cut = base.index.saturating_sub(self.base.index);
-        let cut = usize::try_from(cut).unwrap_or(usize::MAX);
+        let removed = base.index.saturating_sub(self.base.index);
+        let cut = usize::try_from(removed).unwrap_or(usize::MAX);
         self.entries.drain(..cut.min(self.entries.len()));
+
         self.base = base;
-        (self.snapshot.metadata, self.snapshot_bytes) = (Some(snapshot), snapshot_bytes);
+        self.snapshot.metadata = Some(snapshot);
+        self.snapshot_bytes = snapshot_bytes;
         self.is_newer_wanted.set(false);
     }
 
@@ -143,8 +148,10 @@ impl Log {
     /// The size of the entries after `index`, in bytes.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let first = (index + 1).max(self.first());
-        let after = (first..=self.last()).filter_map(|index| self.entry(index));
-        after.map(size_of).sum()
+        (first..=self.last())
+            .filter_map(|index| self.entry(index))
+            .map(size_of)
+            .sum()
     }
 
     fn entry(&self, index: u64) -> Option<&Entry> {
@@ -172,6 +179,7 @@ impl raft::Storage for Log {
         if high > self.last() + 1 {
             return Err(StorageError::Unavailable.into());
         }
+
         let max_size = max_size.into().unwrap_or(raft::NO_LIMIT);
         let mut size: u64 = 0;
         let mut taken = Vec::new();
@@ -211,8 +219,9 @@ impl raft::Storage for Log {
         // The receiver would ignore a snapshot without its id. A snapshot from before it was added
         // may name a former owner of its id.
         let joined = self.joined.get(&to).copied().unwrap_or(u64::MAX);
-        let is_for = metadata.index >= joined && names(metadata.get_conf_state(), to);
-        if metadata.index < request_index || !is_for {
+        let suits_receiver = metadata.index >= joined && names(metadata.get_conf_state(), to);
+
+        if metadata.index < request_index || !suits_receiver {
             self.is_newer_wanted.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         }

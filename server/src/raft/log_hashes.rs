@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::{Entry, SnapshotMetadata};
 
-/// The number of hashes kept. A replica that is further behind is compared when it has caught up.
+/// This many hashes are kept. A replica that is further behind is compared when it has caught up.
 const HASHES_MAX: usize = 16_384;
 
 /// For each of the last applied entries: the hash of all entries up to it.
@@ -38,6 +38,7 @@ impl LogHashes {
             trimtab_proto::checksum(&entry.data),
         ];
         let hash = trimtab_proto::checksum(fields.map(u64::to_le_bytes).as_flattened());
+
         self.hashes.truncate(HASHES_MAX - 1);
         self.hashes.push_front(hash);
         self.applied = entry.index;

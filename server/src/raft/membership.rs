@@ -199,8 +199,9 @@ impl Membership {
         for (id, member) in added {
             self.add(id, member, index);
         }
-        let removed: Vec<u64> = self.members.keys().copied().collect();
-        for id in removed.into_iter().filter(|id| !names(conf, *id)) {
+
+        let ids: Vec<u64> = self.members.keys().copied().collect();
+        for id in ids.into_iter().filter(|id| !names(conf, *id)) {
             if let Some(entry) = self.members.remove(&id) {
                 let Member { address, disk_id } = entry.member;
                 self.removed.push(Removed {
@@ -210,6 +211,7 @@ impl Membership {
                 });
             }
         }
+
         let excess = self.removed.len().saturating_sub(REMOVED_MAX);
         self.removed.drain(..excess);
     }
@@ -267,6 +269,7 @@ pub(super) fn member_flaw(id: u64, member: &Member) -> Option<String> {
             member.disk_id
         ));
     }
+
     let length = member.address.len();
     (length == 0 || length > ADDRESS_BYTES_MAX)
         .then(|| format!("the address of replica {id} has {length} bytes"))
@@ -298,22 +301,26 @@ pub(super) fn conf_state_flaw(conf: &ConfState) -> Option<&'static str> {
             return Some("names each member once in a role, by an id above 0");
         }
     }
-    let any = |list: &[u64], other: &[u64]| list.iter().any(|id| other.contains(id));
+
+    let overlap = |list: &[u64], other: &[u64]| list.iter().any(|id| other.contains(id));
     if conf.voters.is_empty() {
         return Some("names at least one voter");
     }
-    if any(&conf.learners, &conf.voters) || any(&conf.learners, &conf.voters_outgoing) {
+    if overlap(&conf.learners, &conf.voters) || overlap(&conf.learners, &conf.voters_outgoing) {
         return Some("names no replica as both voter and learner");
     }
-    let next_vote = conf.learners_next.iter();
-    let all_leave = next_vote
-        .clone()
+
+    let all_leave = conf
+        .learners_next
+        .iter()
         .all(|id| conf.voters_outgoing.contains(id));
-    if any(&conf.learners_next, &conf.voters) || !all_leave {
+    if overlap(&conf.learners_next, &conf.voters) || !all_leave {
         return Some("lets only voters that leave become learners");
     }
-    (conf.auto_leave && conf.voters_outgoing.is_empty())
-        .then_some("is only left when it is between two sets of voters")
+    if conf.auto_leave && conf.voters_outgoing.is_empty() {
+        return Some("is only left when it is between two sets of voters");
+    }
+    None
 }
 
 /// The id of the cluster: a hash (XXH3-64) of the founders' ids and disk ids. Never 0. Disk ids are

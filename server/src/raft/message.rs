@@ -69,7 +69,7 @@ pub fn check(message: &Message) -> Result<(), MessageError> {
     message.entries.iter().try_for_each(check_entry)
 }
 
-/// Checks a stored or received entry. A replica could not apply others.
+/// Checks that a stored or received entry has a form that a replica can apply.
 fn check_entry(entry: &Entry) -> Result<(), MessageError> {
     let index = entry.index;
     match EntryType::try_from(entry.entry_type) {
@@ -94,8 +94,8 @@ pub fn check_entries(saved: &Saved) -> Result<(), MessageError> {
     saved.entries.iter().try_for_each(check_entry)
 }
 
-/// The type of a message between replicas. Others are local, or, like transfers of the leadership,
-/// only started by the leader.
+/// The type of a message between replicas. The refused types are local to a replica. That includes
+/// the request to transfer the leadership, because only the leader starts a transfer.
 fn peer_kind(found: i32) -> Result<MessageType, MessageError> {
     match MessageType::try_from(found) {
         Err(_)
@@ -112,7 +112,7 @@ fn peer_kind(found: i32) -> Result<MessageType, MessageError> {
 }
 
 fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError> {
-    let broken = match kind {
+    let flaw = match kind {
         MessageType::MsgPropose => proposal_flaw(message),
         MessageType::MsgAppend => append_flaw(message),
         MessageType::MsgSnapshot => snapshot_flaw(message),
@@ -121,11 +121,8 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
         }
         _ => (!message.entries.is_empty()).then(|| "it carries no entries".to_owned()),
     };
-    let broken = broken.or_else(|| {
-        let timeless = matches!(kind, MessageType::MsgPropose | MessageType::MsgReadIndex);
-        ((message.term == 0) != timeless).then(|| format!("it cannot have term {}", message.term))
-    });
-    match broken {
+
+    match flaw.or_else(|| term_flaw(kind, message)) {
         None => Ok(()),
         Some(rule) => Err(MessageError::Malformed {
             kind: kind_name(kind),
@@ -135,12 +132,20 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
     }
 }
 
+/// Proposals and read requests have no term. All other messages have one.
+fn term_flaw(kind: MessageType, message: &Message) -> Option<String> {
+    let needs_term = !matches!(kind, MessageType::MsgPropose | MessageType::MsgReadIndex);
+    let has_term = message.term != 0;
+    (has_term != needs_term).then(|| format!("it cannot have term {}", message.term))
+}
+
 /// Checks that all replicas can apply the commands of a proposal. A committed entry that cannot be
 /// decoded would stop all of them.
 fn proposal_flaw(message: &Message) -> Option<String> {
     if !(1..=ENTRIES_PER_MESSAGE_MAX).contains(&message.entries.len()) {
         return Some(format!("it carries {} commands", message.entries.len()));
     }
+
     message.entries.iter().find_map(|entry| {
         if entry.entry_type != 0 || ProposalId::from_bytes(&entry.context).is_none() {
             return Some("it carries commands with their ids".to_owned());
@@ -161,18 +166,21 @@ fn append_flaw(message: &Message) -> Option<String> {
             message.entries.len()
         ));
     }
-    let mut previous = (message.index, message.log_term);
+
+    let mut previous_index = message.index;
+    let mut previous_term = message.log_term;
     for entry in &message.entries {
-        if Some(entry.index) != previous.0.checked_add(1) {
-            return Some(format!("entry {} follows {}", entry.index, previous.0));
+        if Some(entry.index) != previous_index.checked_add(1) {
+            return Some(format!("entry {} follows {}", entry.index, previous_index));
         }
-        if entry.term < previous.1 || entry.term > message.term {
+        if entry.term < previous_term || entry.term > message.term {
             return Some(format!(
                 "entry {} has term {}, the one before {}, the message {}",
-                entry.index, entry.term, previous.1, message.term
+                entry.index, entry.term, previous_term, message.term
             ));
         }
-        previous = (entry.index, entry.term);
+        previous_index = entry.index;
+        previous_term = entry.term;
     }
     None
 }
@@ -187,6 +195,7 @@ fn snapshot_flaw(message: &Message) -> Option<String> {
             metadata.index, metadata.term, message.term
         ));
     }
+
     let Some(members) = metadata.conf_state.as_ref() else {
         return Some("the snapshot names its members".to_owned());
     };

@@ -83,6 +83,8 @@ pub struct Replica {
     /// Messages that may contain a committed change of members. They wait until its commit index is
     /// on disk.
     messages_awaiting_commit: Vec<Message>,
+    /// Whether the next batch must write the commit index, because a change of members was
+    /// committed after the last write.
     owes_commit: bool,
     /// A change of members that this leader has applied, and that a majority may not know of yet.
     unconfirmed_change: Option<UnconfirmedChange>,
@@ -114,6 +116,7 @@ impl Replica {
             reason: error.to_string(),
         };
         let state = read_snapshot(&restored.snapshot).map_err(unusable)?;
+
         let hard_state = restored.hard_state;
         let log_hashes = LogHashes::after(restored.snapshot.get_metadata());
         let log = Log::new(
@@ -123,12 +126,14 @@ impl Replica {
             restored.entries,
         );
         let log_bytes_since_snapshot = log.bytes_after(index);
+
         let node = RawNode::new(
             &raft_config(config, index),
             log,
             &logger::forward_to_tracing(),
         )
         .map_err(|error| FatalError::Raft(error.to_string()))?;
+
         let role_state = role_state(&node);
         let mut replica = Self {
             node,
@@ -155,6 +160,7 @@ impl Replica {
             role_state,
             log_bytes_since_snapshot,
         };
+
         replica.set_membership(state.membership);
         replica.must_be_member()?;
         Ok(replica)
@@ -179,9 +185,10 @@ impl Replica {
         if self.node.raft.leader_id != INVALID_ID {
             self.last_led_term = self.term();
         }
+
         let elections = self.term().saturating_sub(self.last_led_term);
-        let speed = self.node.raft.election_timeout() / ticks_in(DEFAULT_ELECTION_TIMEOUT);
-        let speed = speed >> elections.min(u64::from(usize::BITS - 1));
+        let full_speed = self.node.raft.election_timeout() / ticks_in(DEFAULT_ELECTION_TIMEOUT);
+        let speed = full_speed >> elections.min(u64::from(usize::BITS - 1));
         for _ in 1..speed {
             if self.node.raft.leader_id == INVALID_ID {
                 self.node.tick();
@@ -190,7 +197,7 @@ impl Replica {
     }
 
     pub fn campaign(&mut self) {
-        // Refused for example before a change of members is applied.
+        // Raft refuses it, for example, until a change of members is applied.
         if let Err(error) = self.node.campaign() {
             tracing::debug!(%error, "campaign refused");
         }
@@ -215,6 +222,7 @@ impl Replica {
         if !self.compare_logs(&message)? {
             return Ok(());
         }
+
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if message.commit > self.last_index() => {
                 self.check_acknowledged(&message)?;
@@ -266,11 +274,13 @@ impl Replica {
                 ),
             });
         }
+
         // Checked here and not on arrival, because a message may wait in the queue. A message of
         // the former owner of this id must not count for the next one.
         match self.membership().get(from) {
             // It may have replaced the former member while this replica was away.
-            Some(member) if member.disk_id != disk_id && is_for_all(message.get_msg_type()) => {}
+            Some(member)
+                if member.disk_id != disk_id && counts_from_any_sender(message.get_msg_type()) => {}
             Some(member) if member.disk_id != disk_id => {
                 return Err(MessageError::Impostor { from, disk_id });
             }
@@ -295,6 +305,7 @@ impl Replica {
         if self.leader_id() == 0 || self.node.raft.lead_transferee.is_some() {
             return Err(NotProposed::NoLeader);
         }
+
         let entries: Vec<Entry> = commands
             .into_iter()
             .map(|(id, data)| Entry {
@@ -303,6 +314,7 @@ impl Replica {
                 ..Entry::default()
             })
             .collect();
+
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.id();
@@ -355,6 +367,7 @@ impl Replica {
         if self.role() != Role::Leader {
             return None;
         }
+
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgTimeoutNow);
         message.from = self.id();
@@ -394,9 +407,15 @@ impl Replica {
 
     /// The members that answered this leader recently. Empty if this replica does not lead.
     pub fn followers(&self) -> Vec<u64> {
-        let members = self.membership().iter().map(|(id, _)| id);
-        let follows = |id: &u64| self.role() == Role::Leader && self.peer_activity.is_active(*id);
-        members.filter(follows).collect()
+        if self.role() != Role::Leader {
+            return Vec::new();
+        }
+
+        self.membership()
+            .iter()
+            .map(|(id, _)| id)
+            .filter(|id| self.peer_activity.is_active(*id))
+            .collect()
     }
 
     /// The last index known to be committed.
@@ -435,7 +454,7 @@ impl Replica {
 /// A vote names the candidate's id. So one term may have two votes for two replicas that had the
 /// same id one after the other. The first of them lacks the entry that added the second. That entry
 /// is committed when the second asks for votes, so the first cannot win.
-pub fn is_for_all(kind: MessageType) -> bool {
+pub fn counts_from_any_sender(kind: MessageType) -> bool {
     matches!(
         kind,
         MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot

@@ -27,17 +27,18 @@ pub struct OtherMember {
 impl OtherMember {
     /// The sender of a message. `None` if its address is missing or invalid. The address becomes
     /// part of commands that operators copy.
-    pub fn of(sent: &RaftRequest) -> Option<Self> {
-        let address = sent.from_address.as_str();
+    pub fn from_request(request: &RaftRequest) -> Option<Self> {
+        let address = request.from_address.as_str();
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".:-_[]".contains(c);
         let is_address = (1..=ADDRESS_BYTES_MAX).contains(&address.len())
             && !address.starts_with('-')
             && address.chars().all(is_allowed);
+
         is_address.then(|| Self {
-            id: sent.from_replica,
-            cluster_id: sent.cluster_id,
+            id: request.from_replica,
+            cluster_id: request.cluster_id,
             address: address.to_owned(),
-            receiver: sent.to_replica,
+            receiver: request.to_replica,
         })
     }
 }

@@ -86,6 +86,7 @@ impl PendingProposals {
         if applied.id.incarnation != self.incarnation {
             return None;
         }
+
         let (_, reply) = self.proposals.remove(&applied.id.sequence)?;
         let answer = Answer {
             index: applied.index,
@@ -103,6 +104,7 @@ impl PendingProposals {
             if *proposed_in >= term && !reply.is_closed() {
                 return;
             }
+
             let (_, reply) = first.remove();
             let _ = reply.send(Err(ProposeError::NotLeader { leader: None }));
         }

@@ -42,6 +42,7 @@ impl PendingReads {
         if callers.is_empty() {
             return None;
         }
+
         self.callers += callers.len();
         Some(self.insert(callers, false))
     }
@@ -86,6 +87,7 @@ impl PendingReads {
             read.is_own || !read.callers.is_empty()
         });
         self.callers = self.reads.values().map(|read| read.callers.len()).sum();
+
         let mut again = Vec::new();
         for (id, read) in &mut self.reads {
             read.ticks_since_request += 1;
@@ -99,8 +101,11 @@ impl PendingReads {
 
     /// All reads that Raft has not answered.
     pub(super) fn unanswered(&self) -> Vec<u64> {
-        let unanswered = self.reads.iter().filter(|(_, read)| read.index.is_none());
-        unanswered.map(|(id, _)| *id).collect()
+        self.reads
+            .iter()
+            .filter(|(_, read)| read.index.is_none())
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Entries up to `applied` are applied: answers the reads that waited for them. Returns whether
@@ -111,6 +116,7 @@ impl PendingReads {
             .into_iter()
             .partition(|(_, read)| is_ready(read));
         self.reads = waiting;
+
         let mut own_read_done = false;
         for read in ready.into_values() {
             own_read_done |= read.is_own;

@@ -64,9 +64,9 @@ impl StallDetector {
     }
 
     fn round_ended(&self, now: Instant) {
-        let now = now.saturating_duration_since(self.began).as_millis();
-        let now = u64::try_from(now).unwrap_or(u64::MAX);
-        self.last_ms.store(now, Ordering::Release);
+        let elapsed = now.saturating_duration_since(self.began);
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        self.last_ms.store(elapsed_ms, Ordering::Release);
     }
 
     /// Whether the last round ended too long before `now`.
@@ -98,6 +98,7 @@ impl<O: ApplyListener> RaftLoop<O> {
         self.ready_handler.round([], 0)?;
         self.publish();
         self.shared.stall_detector.round_ended(Instant::now());
+
         loop {
             let wait = self.ticker.until_next(Instant::now());
             let first = match self.inputs.recv_timeout(wait) {
@@ -106,6 +107,7 @@ impl<O: ApplyListener> RaftLoop<O> {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
             self.run_round(first)?;
+
             // A process can stop at any line. With one time for both calls, a pause before it is
             // reported now, and a pause after it in the next round.
             let now = Instant::now();
@@ -115,6 +117,7 @@ impl<O: ApplyListener> RaftLoop<O> {
             }
             self.publish();
             self.shared.stall_detector.round_ended(now);
+
             // Otherwise the replica would wait for its result for ever, and the log would grow.
             if self.snapshot_thread.is_finished() {
                 return Err(FatalError::Panicked(
@@ -124,6 +127,7 @@ impl<O: ApplyListener> RaftLoop<O> {
             if let Some(task) = self.ready_handler.due_snapshot_task() {
                 self.start_snapshot_task(task)?;
             }
+
             if self.ready_handler.is_done() || self.shared.is_abandoned.load(Ordering::Relaxed) {
                 return Ok(());
             }
@@ -131,18 +135,27 @@ impl<O: ApplyListener> RaftLoop<O> {
     }
 
     fn run_round(&mut self, first: Option<Input>) -> Result<(), FatalError> {
-        let waiting = &self.inputs;
-        let more = first.is_some();
-        let rest = iter::from_fn(|| more.then(|| waiting.try_recv().ok())?);
+        // After a timeout the queue was empty, so the round has only ticks.
+        let queue = &self.inputs;
+        let has_input = first.is_some();
+        let rest = iter::from_fn(|| {
+            if has_input {
+                queue.try_recv().ok()
+            } else {
+                None
+            }
+        });
         let inputs = first.into_iter().chain(rest).inspect(|input| {
             let waiting = &self.shared.caller_inputs;
             waiting.fetch_sub(input.weight(), Ordering::Relaxed);
         });
+
         let ticks = self.ticker.due(Instant::now());
         self.ready_handler.round(inputs, ticks)
     }
 
-    /// Passes a task to the snapshot thread. Runs it here if that thread has ended.
+    /// Passes a task to the snapshot thread. Runs it here if that thread has ended, or if its
+    /// queue is full.
     fn start_snapshot_task(&mut self, task: SnapshotTask) -> Result<(), FatalError> {
         match self.snapshots.try_send(task) {
             Ok(()) => Ok(()),

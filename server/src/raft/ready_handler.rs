@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use trimtab_registry::state::Registry;
 
 use super::config::ReplicaConfig;
+use super::entry::ProposalId;
 use super::error::{FatalError, ProposeError};
 use super::membership::Record;
 use super::status::{ConsensusStatus, Role};
@@ -108,10 +109,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         mut parts: Parts<S, O, C>,
     ) -> Result<Self, FatalError> {
         let durable_hard_state = restored.hard_state;
-        let durable_end = LogEnd::of(&restored);
+        let durable_end = LogEnd::from_saved(&restored);
         let replica = Replica::new(config, restored)?;
+
         parts.listener.restored(replica.registry());
         parts.transport.follow(replica.membership());
+
         let mut ready_handler = Self {
             config: config.clone(),
             shown: watch::Sender::new(replica.registry().clone()),
@@ -197,6 +200,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             removed: replica.is_removed(),
             fatal: None,
         };
+
         if let Some(halt) = &self.halted {
             status.role = Role::Follower;
             status.leader_id = halt.leader_id;
@@ -253,6 +257,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 break;
             }
         }
+
         self.propose(gathered.expiries);
         for (proposals, priority) in [
             (gathered.first_proposals, Priority::High),
@@ -268,6 +273,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 }
             }
         }
+
         if let Some(read) = self.reads.add(gathered.reads) {
             self.request_read(read);
         }
@@ -278,6 +284,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if self.halted.is_some() {
             return self.handle_while_halted(input);
         }
+
         match input {
             Input::Step {
                 from_disk,
@@ -340,6 +347,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             commands.push((id, command));
             replies.push((id, reply));
         }
+
         let refused = self.replica.propose(commands).err();
         for (id, reply) in replies {
             match refused {
@@ -352,17 +360,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     fn change(&mut self, change: &Change, record: Record, reply: Reply<Option<u64>>) {
-        let proposed = self.proposals.room_for(1, Priority::High).and_then(|()| {
-            let id = self.proposals.next_id(self.replica.term());
-            let proposed = self.replica.propose_change(id, change, record);
-            proposed
-                .map(|proposal| (id, proposal))
-                .map_err(|error| match error {
-                    ChangeError::NotLeader => self.refusal(NotProposed::NoLeader),
-                    ChangeError::Full => self.refusal(NotProposed::Full),
-                    refused => ProposeError::Members(refused),
-                })
-        });
+        let proposed = self.propose_change(change, record);
+
         // The caller may have given up.
         let _ = match proposed {
             Ok((id, ChangeProposal::Appended)) => {
@@ -372,6 +371,22 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             Ok((_, ChangeProposal::Unchanged)) => reply.send(Ok(None)),
             Err(error) => reply.send(Err(error)),
         };
+    }
+
+    fn propose_change(
+        &mut self,
+        change: &Change,
+        record: Record,
+    ) -> Result<(ProposalId, ChangeProposal), ProposeError> {
+        self.proposals.room_for(1, Priority::High)?;
+
+        let id = self.proposals.next_id(self.replica.term());
+        match self.replica.propose_change(id, change, record) {
+            Ok(proposal) => Ok((id, proposal)),
+            Err(ChangeError::NotLeader) => Err(self.refusal(NotProposed::NoLeader)),
+            Err(ChangeError::Full) => Err(self.refusal(NotProposed::Full)),
+            Err(refused) => Err(ProposeError::Members(refused)),
+        }
     }
 
     fn refusal(&self, reason: NotProposed) -> ProposeError {
@@ -400,6 +415,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if self.halted.is_some() {
             return self.tick_while_halted();
         }
+
         self.replica.tick();
         for read in self.reads.tick() {
             self.request_read(read);
@@ -407,6 +423,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if let Some(ticks) = &mut self.stopping {
             *ticks = ticks.saturating_sub(1);
         }
+
         self.ticks_to_file_check -= 1;
         if self.ticks_to_file_check > 0 {
             return Ok(());

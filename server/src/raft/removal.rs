@@ -26,22 +26,26 @@ pub struct RemovalNotice {
 #[derive(Debug, Default)]
 pub struct RemovalConfirmations {
     confirmed_by: BTreeSet<u64>,
-    /// The newest known voters, and the index of the log at which they were known.
-    newest: (u64, BTreeMap<u64, String>),
+    /// The newest known voters, with their addresses.
+    voters: BTreeMap<u64, String>,
+    /// The index of the log at which `voters` were known.
+    voters_index: u64,
+    /// The time of the first confirmation.
     since: Option<Duration>,
 }
 
 impl RemovalConfirmations {
     /// Replicas to ask, besides the members that this replica knows.
     pub fn voters(&self) -> &BTreeMap<u64, String> {
-        &self.newest.1
+        &self.voters
     }
 
     pub fn add(&mut self, notice: RemovalNotice, now: Duration) {
         self.since.get_or_insert(now);
         self.confirmed_by.insert(notice.from);
-        if notice.applied >= self.newest.0 {
-            self.newest = (notice.applied, notice.voters);
+        if notice.applied >= self.voters_index {
+            self.voters_index = notice.applied;
+            self.voters = notice.voters;
         }
     }
 
@@ -49,11 +53,13 @@ impl RemovalConfirmations {
         let Some(since) = self.since else {
             return false;
         };
-        let voters = self.newest.1.keys();
-        let knowing = voters
+
+        let confirmed = self
+            .voters
+            .keys()
             .filter(|voter| self.confirmed_by.contains(voter))
             .count();
-        let is_known = knowing > self.newest.1.len() / 2;
+        let is_known = confirmed > self.voters.len() / 2;
         is_known || now.saturating_sub(since) >= WAIT_MAX
     }
 }

@@ -54,8 +54,8 @@ pub enum Priority {
 pub(super) const RESERVED_PLACES: usize = 256;
 
 impl Priority {
-    pub(super) fn of(commands: &[Command]) -> Self {
-        let is_of_instance = |command: &Command| {
+    pub(super) fn from_commands(commands: &[Command]) -> Self {
+        let is_from_instance = |command: &Command| {
             matches!(
                 command,
                 Command::Register(_)
@@ -65,7 +65,7 @@ impl Priority {
                     | Command::SyncInstances(_)
             )
         };
-        if commands.iter().any(is_of_instance) {
+        if commands.iter().any(is_from_instance) {
             Self::Normal
         } else {
             Self::High

@@ -40,10 +40,12 @@ impl SnapshotReceiver {
                 claimed: head.data_length,
             });
         }
-        let message = Message::decode(head.message).ok();
-        let message = message
+
+        let message = Message::decode(head.message)
+            .ok()
             .filter(|message| message.snapshot.is_some())
             .ok_or(TransferError::NoMessage)?;
+
         let reserved = head.data_length.min(RESERVED_BYTES_MAX);
         Ok(Self {
             message,
@@ -78,6 +80,7 @@ impl SnapshotReceiver {
         if trimtab_proto::checksum(&self.data) != self.checksum {
             return Err(TransferError::Checksum);
         }
+
         self.message.snapshot.get_or_insert_default().data = self.data.freeze();
         Ok(self.message)
     }

@@ -15,11 +15,11 @@ const TASKS_MAX: usize = 1;
 pub(super) fn start(
     inputs: SyncSender<Input>,
 ) -> io::Result<(SyncSender<SnapshotTask>, JoinHandle<()>)> {
-    let (tasks, taken) = sync_channel::<SnapshotTask>(TASKS_MAX);
+    let (tasks, task_receiver) = sync_channel::<SnapshotTask>(TASKS_MAX);
     let thread = thread::Builder::new()
         .name("trimtab-snapshots".to_owned())
         .spawn(move || {
-            while let Ok(task) = taken.recv() {
+            while let Ok(task) = task_receiver.recv() {
                 if inputs.send(Input::Snapshot(task.run())).is_err() {
                     return;
                 }

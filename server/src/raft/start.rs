@@ -71,17 +71,20 @@ pub fn start<O: ApplyListener + Send + 'static>(
     if let Ok(reason) = fs::read_to_string(&file) {
         return Err(StartError::Diverged { reason, file });
     }
+
     let identity = storage.identity();
     let saved = storage.load()?.ok_or(StartError::NotFounded {
         id: identity.replica_id,
     })?;
     message::check_entries(&saved)?;
-    let (inputs, taken) = sync_channel(INPUTS_MAX);
+
+    let (inputs, input_receiver) = sync_channel(INPUTS_MAX);
     let reports = inputs.clone();
     let streams = peers.open_streams(move |report| {
         let queued = reports.try_send(Input::Report(report));
         !matches!(queued, Err(TrySendError::Full(_)))
     });
+
     let sync_times = storage.sync_times();
     let parts = Parts {
         store: storage,
@@ -89,24 +92,27 @@ pub fn start<O: ApplyListener + Send + 'static>(
         transport: streams,
     };
     let ready_handler = ReadyHandler::start(&config, saved, parts)?;
-    let (status, watched) = watch::channel(ready_handler.status());
+    let (status, status_receiver) = watch::channel(ready_handler.status());
     let registry = ready_handler.registry();
+
     // Shorter than the time in which the others can elect a leader after the last heartbeat of this
     // one.
     let stall_limit_ticks = config.election_ticks.saturating_sub(config.heartbeat_ticks);
     let stall_limit = config.tick_interval * u32::try_from(stall_limit_ticks).unwrap_or(u32::MAX);
     let shared = Arc::new(Shared::new(stall_limit));
+
     let stopped = CancellationToken::new();
     let (snapshots, snapshot_thread) = snapshot_thread::start(inputs.clone())?;
     let raft_loop = RaftLoop {
         ready_handler,
-        inputs: taken,
+        inputs: input_receiver,
         snapshots,
         snapshot_thread,
         status,
         shared: Arc::clone(&shared),
         ticker: Ticker::new(config.tick_interval, Instant::now()),
     };
+
     let ended = stopped.clone();
     thread::Builder::new()
         .name("trimtab-consensus".to_owned())
@@ -114,10 +120,11 @@ pub fn start<O: ApplyListener + Send + 'static>(
             run(raft_loop);
             ended.cancel();
         })?;
+
     Ok(Handle::new(Inner {
         identity,
         inputs,
-        status: watched,
+        status: status_receiver,
         registry,
         reads: Arc::new(Semaphore::new(READS_MAX)),
         peers,
@@ -129,11 +136,13 @@ pub fn start<O: ApplyListener + Send + 'static>(
     }))
 }
 
-/// Runs the loop to its end and publishes the reason. A panic, which the Raft library uses for
-/// broken invariants, ends the replica and not the process: reads and watches continue.
+/// Runs the loop to its end and publishes the reason. The Raft library panics at a broken
+/// invariant, so a panic is published like any other fatal error. `Node::failed` returns that
+/// error, and `trimtab serve` then shuts the replica down in order and exits.
 fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
     let ended = catch_unwind(AssertUnwindSafe(|| raft_loop.run()))
         .unwrap_or_else(|panic| Err(FatalError::Panicked(panic_message(panic.as_ref()))));
+
     if let Err(diverged @ FatalError::Diverged { .. }) = &ended {
         let directory = raft_loop.ready_handler.parts().store.path();
         let file = directory.join(DIVERGED_FILE);
@@ -141,10 +150,12 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
             tracing::warn!(%error, "cannot write to the data directory");
         }
     }
+
     let fatal = ended.err().map(|error| error.to_string());
     if let Some(error) = &fatal {
         tracing::error!(error, "this replica has stopped");
     }
+
     raft_loop.status.send_modify(|status| {
         status.role = Role::Follower;
         status.leader_id = 0;

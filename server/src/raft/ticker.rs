@@ -26,13 +26,14 @@ impl Ticker {
         self.next.saturating_duration_since(now)
     }
 
-    /// The number of ticks since the last call, at most [`TICKS_AT_ONCE_MAX`]. Others are dropped.
+    /// The number of ticks since the last call, at most [`TICKS_AT_ONCE_MAX`]. More are dropped.
     pub(super) fn due(&mut self, now: Instant) -> u32 {
         let mut due = 0;
         while self.next <= now && due < TICKS_AT_ONCE_MAX {
             due += 1;
             self.next = self.next.checked_add(self.interval).unwrap_or(now);
         }
+
         if self.next <= now {
             self.next = now.checked_add(self.interval).unwrap_or(now);
         }

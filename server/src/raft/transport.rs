@@ -102,16 +102,16 @@ pub struct Peers {
 
 #[derive(Debug)]
 struct Inner {
-    own: LocalReplica,
+    local: LocalReplica,
     known: RwLock<AddressBook>,
     /// Incremented when an address changes, so that the streams need not compare them.
     changes: AtomicU64,
     table: watch::Sender<PeerTable>,
     /// Asks for heartbeats before their time.
     refresh: Notify,
-    /// For snapshots and requests.
+    /// Runs snapshot transfers and requests.
     runtime: Runtime,
-    /// For the streams of Raft messages.
+    /// Runs the streams of Raft messages.
     raft_runtime: Runtime,
 }
 
@@ -120,9 +120,9 @@ struct Inner {
 struct Peer {
     id: u64,
     contact: Member,
-    /// For the stream of Raft messages only.
+    /// The client that carries only the stream of Raft messages.
     raft: PeerClient<Channel>,
-    /// For requests.
+    /// The client for single requests.
     calls: PeerClient<Channel>,
     channel: Channel,
     /// Whether it failed to answer the last heartbeat or query.
@@ -141,7 +141,7 @@ impl Peers {
     /// over those in the log, which may be outdated. Must be called within a Tokio runtime. Raft
     /// messages use `raft_runtime`, and all else the current one.
     pub fn new(
-        own: LocalReplica,
+        local: LocalReplica,
         addresses: BTreeMap<u64, String>,
         raft_runtime: Runtime,
     ) -> Result<Self, PeerError> {
@@ -149,13 +149,14 @@ impl Peers {
         for (id, address) in &addresses {
             endpoint(*id, address)?;
         }
+
         let known = AddressBook {
             configured: addresses,
             ..AddressBook::default()
         };
         Ok(Self {
             inner: Arc::new(Inner {
-                own,
+                local,
                 known: RwLock::new(known),
                 changes: AtomicU64::new(0),
                 table: watch::Sender::default(),
@@ -170,21 +171,22 @@ impl Peers {
     pub fn follow(&self, members: impl Iterator<Item = (u64, Member)>) {
         let mut known = self.write();
         let mut before = std::mem::take(&mut known.members);
-        for (id, mut contact) in members.filter(|(id, _)| *id != self.inner.own.id) {
-            if let Some(flag) = known.configured.get(&id) {
-                contact.address.clone_from(flag);
+        for (id, mut contact) in members.filter(|(id, _)| *id != self.inner.local.id) {
+            if let Some(configured) = known.configured.get(&id) {
+                contact.address.clone_from(configured);
             }
-            let announced = known.announced.get(&id);
-            if let Some(announced) =
-                announced.filter(|announced| announced.disk_id == contact.disk_id)
+            if let Some(announced) = known.announced.get(&id)
+                && announced.disk_id == contact.disk_id
             {
                 contact.clone_from(announced);
             }
+
             let kept = before.remove(&id).filter(|peer| peer.contact == contact);
             if let Some(peer) = kept.or_else(|| self.inner.open(id, contact)) {
                 known.members.insert(id, peer);
             }
         }
+
         let AddressBook {
             members,
             non_members,
@@ -199,11 +201,14 @@ impl Peers {
     /// Records the address that a replica has announced. It is a member that has moved, or a
     /// replica that is not known yet.
     pub fn learn_address(&self, id: u64, contact: Member, answer: AnswerTo) {
-        let is_own = id == self.inner.own.id || contact.disk_id == self.inner.own.contact.disk_id;
+        let is_own =
+            id == self.inner.local.id || contact.disk_id == self.inner.local.contact.disk_id;
         let update = |known: &AddressBook| known.update_by(id, &contact, answer);
+        // Most calls change nothing, so the read lock is tried first.
         if is_own || contact.address.is_empty() || update(&self.read()) == AddressUpdate::Nothing {
             return;
         }
+
         let mut known = self.write();
         match update(&known) {
             AddressUpdate::Nothing => return,
@@ -230,6 +235,7 @@ impl Peers {
                 known.non_members.insert(id, peer);
             }
         }
+
         self.inner.changes.fetch_add(1, Ordering::Release);
     }
 
@@ -265,8 +271,8 @@ impl Peers {
     }
 
     /// This replica, as the others know it.
-    pub fn own(&self) -> &LocalReplica {
-        &self.inner.own
+    pub fn local(&self) -> &LocalReplica {
+        &self.inner.local
     }
 
     /// Streams to the other replicas, opened when there is a message. `report` is called from
@@ -287,7 +293,7 @@ impl Peers {
     ) -> Result<ForwardKeepalivesResponse, PeerError> {
         let peer = self.peer(id)?;
         let request = ForwardKeepalivesRequest {
-            cluster_id: self.inner.own.cluster_id,
+            cluster_id: self.inner.local.cluster_id,
             ..request
         };
         let mut client = peer.calls.clone();
@@ -298,13 +304,13 @@ impl Peers {
     /// Asks another member for its identity, and what it knows of this replica.
     pub async fn identify(&self, id: u64) -> Result<IdentifyResponse, PeerError> {
         let peer = self.peer(id)?;
-        let own = &self.inner.own;
+        let local = &self.inner.local;
         identify(
             peer.calls,
             id,
             &peer.contact.address,
-            own.id,
-            own.contact.disk_id,
+            local.id,
+            local.contact.disk_id,
         )
         .await
     }
@@ -343,27 +349,27 @@ impl Peers {
 impl Inner {
     /// `None`, with a log line, if the address is invalid.
     fn open(&self, id: u64, contact: Member) -> Option<Peer> {
-        match endpoint(id, &contact.address) {
-            Ok(endpoint) => {
-                let channel_on = |runtime: &Runtime| {
-                    let _within = runtime.enter();
-                    self.own.dialer.channel(&endpoint, id)
-                };
-                let channel = channel_on(&self.runtime);
-                Some(Peer {
-                    id,
-                    contact,
-                    raft: client(channel_on(&self.raft_runtime)),
-                    calls: client(channel.clone()),
-                    channel,
-                    is_silent: Arc::default(),
-                })
-            }
+        let endpoint = match endpoint(id, &contact.address) {
+            Ok(endpoint) => endpoint,
             Err(error) => {
                 tracing::warn!(%error, "this replica cannot be reached");
-                None
+                return None;
             }
-        }
+        };
+
+        let channel_on = |runtime: &Runtime| {
+            let _within = runtime.enter();
+            self.local.dialer.channel(&endpoint, id)
+        };
+        let channel = channel_on(&self.runtime);
+        Some(Peer {
+            id,
+            contact,
+            raft: client(channel_on(&self.raft_runtime)),
+            calls: client(channel.clone()),
+            channel,
+            is_silent: Arc::default(),
+        })
     }
 }
 

@@ -33,7 +33,7 @@ fn run(input: &[u8]) -> Option<()> {
     };
     let find = |service: &ServiceName| {
         let view = golden::REGISTRY.view(service)?;
-        Some(Arc::new(ServiceRecords::of(&view)))
+        Some(Arc::new(ServiceRecords::from_view(&view)))
     };
     let mut rng = SmallRng::seed_from_u64(1);
     zone.answer(query.name(), query.query_type(), recipient, find, &mut rng);

@@ -62,7 +62,7 @@ fn run(input: &[u8]) -> Option<()> {
 }
 
 fn open(disk: &Disk) -> Option<Storage> {
-    let identity = Identity::of_new(1, 1);
+    let identity = Identity::without_cluster(1, 1);
     Storage::open_on("data".as_ref(), disk.attach(), 4 * SECTOR_BYTES, identity).ok()
 }
 

@@ -10,7 +10,7 @@ use raft::eraftpb::{Message, MessageType};
 use trimtab_server::raft::error::FatalError;
 use trimtab_server::raft::membership::{Membership, Sender, could_change_without};
 use trimtab_server::raft::message;
-use trimtab_server::raft::node::is_for_all;
+use trimtab_server::raft::node::counts_from_any_sender;
 use trimtab_server::raft::removal::RemovalNotice;
 use trimtab_server::raft::request::Input;
 use trimtab_server::raft::traits::Transport;
@@ -111,7 +111,8 @@ impl Host {
             Some(known) if unchecked => known.disk_id,
             Some(_) | None => {
                 let is_new = message.term >= self.replica().term();
-                let is_owed = is_new && !self.leads() && is_for_all(message.get_msg_type());
+                let is_owed =
+                    is_new && !self.leads() && counts_from_any_sender(message.get_msg_type());
                 let transport = &mut self.engine.parts().transport;
                 transport.meet(message.from, from_disk, is_owed);
                 from_disk

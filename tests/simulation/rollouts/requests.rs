@@ -40,7 +40,12 @@ impl World {
         let (service, group) = release(service, GROUPS[self.chance.index(GROUPS.len())]);
         let live = self.ledger.registry().rollouts().live(&service);
         let state = live.map(|rollout| rollout.state);
-        let newest = self.ledger.registry().rollouts().of(&service).next();
+        let newest = self
+            .ledger
+            .registry()
+            .rollouts()
+            .without_bakes(&service)
+            .next();
         let canary = newest.and_then(|rollout| Some(rollout.canary(&service)?.group.clone()));
         let is_left_alone =
             self.ledger.rollouts.has_incidents && newest.is_some_and(|rollout| rollout.is_open());

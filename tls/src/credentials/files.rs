@@ -68,6 +68,7 @@ impl Files {
             return;
         }
         self.read_at = Instant::now();
+
         let failures = self.problem.as_ref().map_or(0, |(_, failures)| *failures);
         let error = self.use_changes(settings).err();
         self.problem = error.map(|error| (error, failures.saturating_add(1)));
@@ -81,18 +82,24 @@ impl Files {
         if read == self.contents {
             return Ok(());
         }
+
         let new = read.parse(settings)?;
         if self.loaded.allows_server_auth && settings.is_server.load(Ordering::Relaxed) {
             new.check_server_auth(&settings.directory)?;
         }
-        let (now, old_ends) = (now(), self.loaded.certificate.not_after);
+
+        let now = now();
+        let old_ends = self.loaded.certificate.not_after;
         let switch_at = (new.valid_from + CLOCK_MARGIN).min(old_ends.max(new.valid_from));
         if now < switch_at && read.certificate != self.contents.certificate {
             return self.wait_for(new.valid_from, read.ca, settings);
         }
-        let (directory, identity) = (settings.directory.display(), new.identity());
+
+        let directory = settings.directory.display();
+        let identity = new.identity();
         tracing::info!(%directory, %identity, "new certificate in use");
-        (self.contents, self.loaded) = (read, Arc::new(new));
+        self.contents = read;
+        self.loaded = Arc::new(new);
         Ok(())
     }
 
@@ -105,9 +112,11 @@ impl Files {
                 ..self.contents.clone()
             };
             if let Ok(loaded) = mixed.parse(settings) {
-                (self.contents, self.loaded) = (mixed, Arc::new(loaded));
+                self.contents = mixed;
+                self.loaded = Arc::new(loaded);
             }
         }
+
         let valid_in_s = begins.saturating_sub(now());
         if begins > self.loaded.certificate.not_after + 1 {
             return Err(settings.error(
@@ -117,6 +126,7 @@ impl Files {
                 ),
             ));
         }
+
         if self.announced.replace(begins) != Some(begins) {
             let directory = settings.directory.display();
             tracing::info!(%directory, valid_in_s, "the new certificate is used when it is valid");
@@ -139,7 +149,8 @@ impl Contents {
         let directory = &settings.directory;
         let invalid = |reason: String| settings.error(CERTIFICATE_FILE, reason);
         let chain = certificates(&directory.join(CERTIFICATE_FILE), &self.certificate)?;
-        let (leaf, intermediates) = (&chain[0], &chain[1..]);
+        let leaf = &chain[0];
+        let intermediates = &chain[1..];
         let certificate = Certificate::parse(leaf).map_err(|error| invalid(error.to_string()))?;
         let (roots, validities) = roots(&directory.join(CA_FILE), &self.ca)?;
 
@@ -158,19 +169,25 @@ impl Contents {
 
         // The file can have several certificates of one CA.
         let validity_of = |ca: &TrustAnchor<'_>| {
-            let cas = roots.roots.iter().zip(&validities);
-            let own = cas.filter_map(|(root, validity)| (root == ca).then_some(*validity));
-            let latest = own.max_by_key(|validity| validity.not_after);
-            latest.unwrap_or(Validity::UNLIMITED)
+            roots
+                .roots
+                .iter()
+                .zip(&validities)
+                .filter(|(root, _)| *root == ca)
+                .map(|(_, validity)| *validity)
+                .max_by_key(|validity| validity.not_after)
+                .unwrap_or(Validity::UNLIMITED)
         };
         let ca_ends = |ca: &TrustAnchor<'_>| validity_of(ca).not_after;
         let path_for = |usage| path::best(leaf, intermediates, &roots, usage, now(), ca_ends);
+
         // Others trust the same CAs. They would refuse this certificate.
         let path = path_for(Usage::Client).map_err(|error| invalid(error.to_string()))?;
         if settings.revoked.contains(&certificate.identity) {
             let identity = certificate.identity;
             return Err(invalid(format!("its identity {identity} was revoked")));
         }
+
         let ca_validity = validity_of(&path.ca);
         Ok(Loaded {
             certificate: Certificate {
@@ -180,7 +197,9 @@ impl Contents {
             valid_from: path.validity.not_before,
             allows_server_auth: path_for(Usage::Server).is_ok(),
             ca_validity,
-            has_next_ca: (validities.iter()).any(|ca| ca.not_after > ca_validity.not_after),
+            has_next_ca: validities
+                .iter()
+                .any(|ca| ca.not_after > ca_validity.not_after),
             key: Arc::new(key.into()),
             roots: Arc::new(roots),
             max_grace: settings.max_grace,

@@ -30,6 +30,7 @@ impl GroupMapping {
             (_, Ok(Role::Deployer(services))) => Some(Grant::Deployer(services)),
             _ => None,
         };
+
         let mapping = grant.map(|grant| Self {
             group: group.to_owned(),
             grant,
@@ -42,10 +43,12 @@ impl GroupMapping {
 impl RoleMapping {
     /// The role that has the rights of all groups of a user. `None`: no mapping names one of them.
     pub fn role_of_user(&self, user: &str, groups: &[&str]) -> Option<Role> {
-        let (mut role, mut services) = (None, BTreeSet::new());
+        let mut role = None;
+        let mut services = BTreeSet::new();
         let applies = |mapping: &&GroupMapping| {
             mapping.group == "*" || groups.contains(&mapping.group.as_str())
         };
+
         for mapping in self.groups.iter().filter(applies) {
             match &mapping.grant {
                 Grant::Operator => return Some(Role::Operator(user.into())),
@@ -53,6 +56,7 @@ impl RoleMapping {
                 Grant::Reader => role = Some(Role::Reader(Some(user.into()))),
             }
         }
+
         if services.is_empty() {
             return role;
         }

@@ -26,14 +26,16 @@ pub(super) async fn run(args: &CallersArgs, context: &Context) -> Result<(), Cli
 
 /// Warnings about clients that are not in the list.
 fn missing(list: &ListClientsResponse) -> Vec<String> {
-    let unreachable = list.unreachable_replicas.iter();
-    let unreachable =
-        unreachable.map(|id| format!("replica {id} does not answer: its clients are missing"));
-    let omitted = (list.omitted > 0).then(|| {
+    let mut warnings: Vec<String> = list
+        .unreachable_replicas
+        .iter()
+        .map(|id| format!("replica {id} does not answer: its clients are missing"))
+        .collect();
+    if list.omitted > 0 {
         let omitted = format_count(list.omitted);
-        format!("{omitted} more clients are connected")
-    });
-    unreachable.chain(omitted).collect()
+        warnings.push(format!("{omitted} more clients are connected"));
+    }
+    warnings
 }
 
 fn table(list: &ListClientsResponse) -> String {
@@ -48,23 +50,30 @@ fn table(list: &ListClientsResponse) -> String {
             name.clone().into(),
             role(client),
             client.uses.join(", ").into(),
-            match from_seconds(client.certificate_ends) {
-                Some(ends) => {
-                    let ends = format_rfc3339_seconds(ends).to_string();
-                    ends.chars().take("2026-12-24".len()).collect()
-                }
-                None => NOTHING.to_owned(),
-            }
-            .into(),
-            match from_seconds(client.disconnected_at) {
-                at @ Some(_) => format!("closed {}", format_age(at)).into(),
-                None => format_count(client.connections.into()).into(),
-            },
+            certificate_end(client).into(),
+            connections(client).into(),
             client.replica_id.to_string().into(),
         ]);
     }
     table.fit(2, 20);
     table.render()
+}
+
+/// The date on which the certificate of the client ends.
+fn certificate_end(client: &ConnectedClient) -> String {
+    let Some(ends) = from_seconds(client.certificate_ends) else {
+        return NOTHING.to_owned();
+    };
+    let time = format_rfc3339_seconds(ends).to_string();
+    time.chars().take("2026-12-24".len()).collect()
+}
+
+/// The number of open connections, or the age of the disconnection.
+fn connections(client: &ConnectedClient) -> String {
+    match from_seconds(client.disconnected_at) {
+        Some(at) => format!("closed {}", format_age(Some(at))),
+        None => format_count(client.connections.into()),
+    }
 }
 
 fn role(client: &ConnectedClient) -> Cell {

@@ -62,11 +62,15 @@ fn parse_label(text: &str) -> Result<String, &'static str> {
 }
 
 pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError> {
-    let (ca, yours) = (args.out.join("ca"), args.out.join("operator"));
+    let ca = args.out.join("ca");
+    let yours = args.out.join("operator");
     let is_new = !ca.exists();
     if is_new && yours.exists() {
-        let (ca, yours) = (ca.display(), yours.display());
-        let message = format!("{yours} exists, but its CA is not in {ca}");
+        let message = format!(
+            "{} exists, but its CA is not in {}",
+            yours.display(),
+            ca.display()
+        );
         let hint = "put the CA back. For a new registry, name another directory with --out";
         return Err(CliError::new(ExitCode::Refused, message).hint(hint));
     }
@@ -75,6 +79,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     } else {
         Authority::read(&ca).map_err(invalid)?
     };
+
     let issue = |role, hosts: &[String]| issue(&authority, &role, hosts, args.lifetime);
     // The Pods of a StatefulSet mount the same Secret, so the replicas share an identity.
     let replica = issue(Role::Replica(None), &replica_hosts(args))?;
@@ -92,6 +97,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     }
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     output.result(&list, |list| format!("{list:#}\n"))?;
+
     let origin = if is_new {
         "a new CA. Keep a copy: renewals need it. Its key is in no Secret"
     } else {
@@ -113,7 +119,10 @@ fn create_authority(directory: &Path) -> Result<Authority, CliError> {
 
 /// Each form of the names of the chart's two Services, and of the Pods in the headless one.
 fn replica_hosts(args: &KubernetesArgs) -> Vec<String> {
-    let (name, namespace, domain) = (&args.name, &args.namespace, &args.cluster_domain);
+    let name = &args.name;
+    let namespace = &args.namespace;
+    let domain = &args.cluster_domain;
+
     let mut hosts = args.host.clone();
     for short in [
         name.clone(),

@@ -22,7 +22,8 @@ pub(super) fn write(issued: &Issued, directory: &Path) -> io::Result<()> {
 
 fn encode(issued: &Issued, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
     let [_, (_, key), (_, chain)] = issued.files();
-    let (mut keys, mut trusted) = (KeyStore::new(), KeyStore::new());
+
+    let mut keys = KeyStore::new();
     let key = PrivateKey::from_der(
         PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes())?.secret_pkcs8_der(),
     )?;
@@ -30,6 +31,8 @@ fn encode(issued: &Issued, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
         "trimtab",
         KeyStoreEntry::PrivateKeyChain(PrivateKeyChain::new("trimtab", key, certificates(chain)?)),
     );
+
+    let mut trusted = KeyStore::new();
     for (index, ca) in certificates(&issued.trusted_in(directory))?
         .into_iter()
         .enumerate()
@@ -39,6 +42,7 @@ fn encode(issued: &Issued, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
             KeyStoreEntry::Certificate(ca),
         );
     }
+
     Ok([
         keys.writer(PASSWORD).write()?,
         trusted.writer(PASSWORD).write()?,

@@ -21,41 +21,24 @@ pub(super) fn rate(status: &DescribeResponse) -> f64 {
     status.totals.unwrap_or_default().calls as f64 / seconds.max(1.0)
 }
 
-/// `None` if a rollout would see no calls.
+/// Describes the signals and the duration of a rollout. Returns `None` if it would see no calls.
 pub(super) fn describe(
     status: &DescribeResponse,
     metrics: Option<&InspectMetricsResponse>,
 ) -> Option<String> {
-    let (totals, rate) = (status.totals.unwrap_or_default(), rate(status));
-    let mut signals = Vec::new();
-    if totals.calls > 0 && !totals.is_scraped {
-        signals.extend(["failures", "successes", "open-calls", "calls", "service"]);
-        // The callers that time their calls are those that also look at responses.
-        signals.extend(
-            totals
-                .latency_mean
-                .iter()
-                .flat_map(|_| ["latency", "responses", "size"]),
-        );
-    }
-    let found = metrics
-        .into_iter()
-        .flat_map(|found| &found.metrics)
-        .filter(|metric| !metric.found.is_empty());
-    for signal in found.flat_map(|metric| &metric.signals) {
-        if !signals.contains(&signal.as_str()) {
-            signals.push(signal);
-        }
-    }
+    let signals = signals(status, metrics);
     if !signals.contains(&"failures") {
         return None;
     }
     let judged = format!("It would judge {} and restarts", signals.join(", "));
+
+    let rate = rate(status);
     if rate == 0.0 {
         return Some(format!(
             "{judged}. The default plan takes at least 15 minutes. The rate of calls is known only when it runs"
         ));
     }
+
     let bake_minutes = BAKE_MINUTES.max(2.0 * BAKE_CALLS_MIN / rate / 60.0);
     let time = format!(
         "At {}, the default plan takes about {:.0} minutes",
@@ -68,4 +51,31 @@ pub(super) fn describe(
         ));
     }
     Some(format!("{judged}. {time}"))
+}
+
+/// Returns the signals that the reports of callers and the metrics of instances provide.
+fn signals<'a>(
+    status: &DescribeResponse,
+    metrics: Option<&'a InspectMetricsResponse>,
+) -> Vec<&'a str> {
+    let totals = status.totals.unwrap_or_default();
+    let mut signals = Vec::new();
+    if totals.calls > 0 && !totals.is_scraped {
+        signals.extend(["failures", "successes", "open-calls", "calls", "service"]);
+        // The callers that time their calls are those that also look at responses.
+        if totals.latency_mean.is_some() {
+            signals.extend(["latency", "responses", "size"]);
+        }
+    }
+
+    let found = metrics
+        .into_iter()
+        .flat_map(|found| &found.metrics)
+        .filter(|metric| !metric.found.is_empty());
+    for signal in found.flat_map(|metric| &metric.signals) {
+        if !signals.contains(&signal.as_str()) {
+            signals.push(signal);
+        }
+    }
+    signals
 }

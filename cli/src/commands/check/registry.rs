@@ -8,32 +8,38 @@ use super::Check;
 
 pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
     let mut checks = vec![replicas(status), tls(status, uses_tls), webhook(status)];
-    let versions = BTreeSet::from_iter(
-        status
-            .replicas
-            .iter()
-            .filter(|replica| replica.reachable)
-            .map(|replica| replica.version.as_str()),
-    );
-    if versions.len() > 1 {
-        let message = format!(
-            "the replicas run different versions: {}",
-            Vec::from_iter(versions).join(", ")
-        );
-        checks.push(Check::warning("versions", message, "Finish the upgrade"));
-    }
+    checks.extend(versions(status));
+
     // An alarm of a subject replaces the check that would pass.
     for alarm in &status.alarms {
-        let raised = of_alarm(subject(alarm), alarm);
+        let raised = alarm_check(subject(alarm), alarm);
         checks.retain(|check| check.name != raised.name || check.result != super::Outcome::Passed);
         checks.push(raised);
     }
+
     checks.sort_by_key(|check| check.name);
     checks
 }
 
-/// An alarm has its own advice.
-pub(super) fn of_alarm(name: &'static str, alarm: &Alarm) -> Check {
+/// Warns if the replicas that answer run different versions.
+fn versions(status: &StatusResponse) -> Option<Check> {
+    let versions: BTreeSet<&str> = status
+        .replicas
+        .iter()
+        .filter(|replica| replica.reachable)
+        .map(|replica| replica.version.as_str())
+        .collect();
+    if versions.len() < 2 {
+        return None;
+    }
+
+    let names: Vec<&str> = versions.into_iter().collect();
+    let message = format!("the replicas run different versions: {}", names.join(", "));
+    Some(Check::warning("versions", message, "Finish the upgrade"))
+}
+
+/// Converts an alarm to a check, with the advice of the alarm.
+pub(super) fn alarm_check(name: &'static str, alarm: &Alarm) -> Check {
     match alarm.severity() {
         Severity::Warning => Check::warning(name, alarm.problem(), alarm.next_step()),
         _ => Check::failed(name, alarm.problem(), alarm.next_step()),
@@ -63,6 +69,7 @@ fn replicas(status: &StatusResponse) -> Check {
         .filter(|replica| replica.reachable)
         .count();
     let found = format!("{reachable} of {} replicas answer", status.replicas.len());
+
     if !status.has_quorum || reachable < status.replicas.len() {
         Check::failed(
             "replicas",

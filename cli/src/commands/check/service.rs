@@ -11,7 +11,7 @@ use trimtab_proto::v1::{
 use trimtab_proto::{metrics_endpoint, urgency};
 
 use super::{Check, registry};
-use crate::error::{CliError, ExitCode};
+use crate::error::CliError;
 use crate::output::format::format_rate;
 
 /// `trimtab status` shows the other alarms.
@@ -49,14 +49,15 @@ pub(super) async fn inspect(
     {
         return Ok(Metrics::None);
     }
-    let described = |error: Error| (error.to_string(), CliError::from(error));
-    match admin.inspect_metrics(request).await.map_err(described) {
-        Ok(found) => Ok(Metrics::Found(found)),
-        Err((_, error)) if error.exit() == ExitCode::PermissionDenied => Ok(Metrics::NotPermitted),
-        Err((reason, error)) if error.exit() == ExitCode::Refused => {
-            Ok(Metrics::Unreadable(reason))
-        }
-        Err((_, error)) => Err(error),
+
+    let error = match admin.inspect_metrics(request).await {
+        Ok(found) => return Ok(Metrics::Found(found)),
+        Err(error) => error,
+    };
+    match error {
+        Error::PermissionDenied(_) => Ok(Metrics::NotPermitted),
+        Error::Refused(_) => Ok(Metrics::Unreadable(error.to_string())),
+        _ => Err(error.into()),
     }
 }
 
@@ -91,7 +92,7 @@ pub(super) async fn other_releases(
                 let message = format!("those of {} can be read at {}", found.group, found.endpoint);
                 checks.push(Check::passed("metrics", message));
             }
-            unread => checks.extend(of_metrics(&unread)),
+            unread => checks.extend(metrics_checks(&unread)),
         }
     }
     Ok(checks)
@@ -124,16 +125,19 @@ pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Ch
 pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check> {
     let mut checks = vec![instances(status), callers(status)];
     checks.extend(not_ready(status));
-    let unsupported = status.unsupported.iter();
-    checks.extend(unsupported.map(|setting| {
+
+    for setting in &status.unsupported {
         let message = format!(
             "callers with {} do not obey {}",
             setting.kind, setting.setting
         );
-        Check::warning("callers", message, &setting.reason)
-    }));
-    checks.extend((status.callers > 0).then(|| reports(status, metrics)));
-    checks.extend(of_metrics(metrics));
+        checks.push(Check::warning("callers", message, &setting.reason));
+    }
+
+    if status.callers > 0 {
+        checks.push(reports(status, metrics));
+    }
+    checks.extend(metrics_checks(metrics));
     checks
 }
 
@@ -171,19 +175,20 @@ pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
 pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {
     let mut services = services.to_vec();
     urgency::sort_by_urgency(&mut services);
-    let alarms = services.iter().flat_map(|service| &service.alarms);
-    let checks = Vec::from_iter(
-        alarms
-            .filter(|alarm| !alarm.service.is_empty())
-            .take(ALARMS_SHOWN)
-            .map(|alarm| {
-                let check = registry::of_alarm("alarms", alarm);
-                Check {
-                    message: format!("{}: {}", alarm.service, check.message),
-                    ..check
-                }
-            }),
-    );
+
+    let checks: Vec<Check> = services
+        .iter()
+        .flat_map(|service| &service.alarms)
+        .filter(|alarm| !alarm.service.is_empty())
+        .take(ALARMS_SHOWN)
+        .map(|alarm| {
+            let check = registry::alarm_check("alarms", alarm);
+            Check {
+                message: format!("{}: {}", alarm.service, check.message),
+                ..check
+            }
+        })
+        .collect();
     if checks.is_empty() {
         vec![Check::passed("alarms", "there are none")]
     } else {
@@ -192,7 +197,8 @@ pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {
 }
 
 fn instances(status: &DescribeResponse) -> Check {
-    let (service, totals) = (&status.service, status.totals.unwrap_or_default());
+    let service = &status.service;
+    let totals = status.totals.unwrap_or_default();
     let weighted = || {
         status
             .groups
@@ -203,6 +209,7 @@ fn instances(status: &DescribeResponse) -> Check {
         "{} of {} instances of {service} are ready",
         totals.ready, totals.instances
     );
+
     if let Some(group) = weighted().find(|group| group.ready == 0) {
         let message = format!("{service} {} has weight, but no ready instance", group.name);
         Check::failed(
@@ -222,7 +229,8 @@ fn instances(status: &DescribeResponse) -> Check {
 /// The first instance that says why it is not ready, such as one with a wrong port.
 fn not_ready(status: &DescribeResponse) -> Option<Check> {
     status.instances.iter().find_map(|detail| {
-        let (instance, reason) = (detail.instance.as_ref()?, &detail.not_ready_reason);
+        let instance = detail.instance.as_ref()?;
+        let reason = &detail.not_ready_reason;
         (instance.status() == InstanceStatus::Starting && !reason.is_empty()).then(|| {
             let message = format!(
                 "{} of {} is not ready: {reason}",
@@ -247,6 +255,7 @@ fn callers(status: &DescribeResponse) -> Check {
             advice,
         );
     }
+
     if let Some(caller) = status
         .third_party_callers
         .iter()
@@ -262,25 +271,12 @@ fn callers(status: &DescribeResponse) -> Check {
             "Upgrade it, or undo the setting that it names",
         );
     }
-    let mut kinds = BTreeMap::<&str, u32>::new();
-    for caller in &status.third_party_callers {
-        *kinds.entry(&caller.kind).or_default() += 1;
-    }
-    kinds.insert(
-        "the client crate",
-        status
-            .callers
-            .saturating_sub(status.third_party_callers_total),
-    );
-    let kinds = kinds
-        .iter()
-        .filter(|(_, count)| **count > 0)
-        .map(|(kind, count)| format!("{count} with {kind}"));
+
     let found = format!(
         "{} of {} use the current route: {}",
         status.callers_confirmed,
         status.callers,
-        Vec::from_iter(kinds).join(", ")
+        caller_kinds(status)
     );
     if status.callers_confirmed < status.callers {
         Check::warning(
@@ -293,8 +289,28 @@ fn callers(status: &DescribeResponse) -> Check {
     }
 }
 
+/// Counts the callers of each kind: "2 with Envoy, 5 with the client crate".
+fn caller_kinds(status: &DescribeResponse) -> String {
+    let mut kinds = BTreeMap::<&str, u32>::new();
+    for caller in &status.third_party_callers {
+        *kinds.entry(&caller.kind).or_default() += 1;
+    }
+    let with_client_crate = status
+        .callers
+        .saturating_sub(status.third_party_callers_total);
+    kinds.insert("the client crate", with_client_crate);
+
+    let counts: Vec<String> = kinds
+        .iter()
+        .filter(|(_, count)| **count > 0)
+        .map(|(kind, count)| format!("{count} with {kind}"))
+        .collect();
+    counts.join(", ")
+}
+
 fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
-    let (service, totals) = (&status.service, status.totals.unwrap_or_default());
+    let service = &status.service;
+    let totals = status.totals.unwrap_or_default();
     let silent: BTreeSet<&str> = status
         .third_party_callers
         .iter()
@@ -331,55 +347,59 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
     }
 }
 
-fn of_metrics(metrics: &Metrics) -> Vec<Check> {
-    let found = match metrics {
-        Metrics::Found(found) => found,
-        Metrics::None => {
-            return vec![Check::warning(
-                "metrics",
-                "no instance has any, so CPU time and memory are not compared",
-                "Start the instances with --metrics",
-            )];
-        }
-        Metrics::NotPermitted => {
-            return vec![Check::warning(
-                "metrics",
-                "they were not read",
-                "That needs the certificate of an operator, or of a deployer of this service",
-            )];
-        }
-        Metrics::Unreadable(reason) => {
-            return vec![Check::failed(
-                "metrics",
-                reason,
-                "Correct --metrics of the instance, or let the replicas reach that port",
-            )];
-        }
+fn metrics_checks(metrics: &Metrics) -> Vec<Check> {
+    let check = match metrics {
+        Metrics::Found(found) => return found_metrics_checks(found),
+        Metrics::None => Check::warning(
+            "metrics",
+            "no instance has any, so CPU time and memory are not compared",
+            "Start the instances with --metrics",
+        ),
+        Metrics::NotPermitted => Check::warning(
+            "metrics",
+            "they were not read",
+            "That needs the certificate of an operator, or of a deployer of this service",
+        ),
+        Metrics::Unreadable(reason) => Check::failed(
+            "metrics",
+            reason,
+            "Correct --metrics of the instance, or let the replicas reach that port",
+        ),
     };
-    let (has, lacks): (Vec<_>, Vec<_>) = found
+    vec![check]
+}
+
+/// Returns one check for all metrics that the instance has, and a warning for each missing one.
+fn found_metrics_checks(found: &InspectMetricsResponse) -> Vec<Check> {
+    let (present, missing): (Vec<_>, Vec<_>) = found
         .metrics
         .iter()
         .partition(|metric| !metric.found.is_empty());
-    let has = Vec::from_iter(has.iter().map(|metric| match metric.advice.as_str() {
-        "" => format!("{} ({})", metric.name, metric.found),
-        more => format!("{} ({}: {more})", metric.name, metric.found),
-    }));
-    let read = format!(
-        "instance {} has at {}: {}",
-        found.instance_id,
-        found.endpoint,
-        has.join(", ")
-    );
-    let lacks = lacks.iter().map(|metric| {
-        Check::warning(
+
+    let mut checks = Vec::new();
+    if !present.is_empty() {
+        let names: Vec<String> = present
+            .iter()
+            .map(|metric| match metric.advice.as_str() {
+                "" => format!("{} ({})", metric.name, metric.found),
+                more => format!("{} ({}: {more})", metric.name, metric.found),
+            })
+            .collect();
+        let message = format!(
+            "instance {} has at {}: {}",
+            found.instance_id,
+            found.endpoint,
+            names.join(", ")
+        );
+        checks.push(Check::passed("metrics", message));
+    }
+
+    for metric in missing {
+        checks.push(Check::warning(
             "metrics",
             format!("{} not found", metric.name),
             format!("To get it: {}", metric.advice),
-        )
-    });
-    (!has.is_empty())
-        .then(|| Check::passed("metrics", read))
-        .into_iter()
-        .chain(lacks)
-        .collect()
+        ));
+    }
+    checks
 }

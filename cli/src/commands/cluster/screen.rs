@@ -114,23 +114,25 @@ fn holdings(replicas: &[ReplicaStatus]) -> String {
         ">RENEWING",
         ">CALLERS",
     ]);
+
     for replica in replicas.iter().filter(|replica| replica.reachable) {
         let delayed: u64 = replica
             .mass_expiries
             .iter()
             .map(|mass_expiry| u64::from(mass_expiry.delayed))
             .sum();
-        let unless_none = |number: u64| match number {
+        let count_cell = |number: u64| match number {
             0 => Cell::from("0"),
             number => Cell::styled(format_count(number), NOTICE),
         };
+
         table.row([
             replica.id.to_string().into(),
             format_count(replica.services.into()).into(),
             format_count(replica.instances.into()).into(),
             format_count(replica.leases).into(),
-            unless_none(replica.suspect),
-            unless_none(delayed),
+            count_cell(replica.suspect),
+            count_cell(delayed),
             format_count(replica.keepalive_streams.into()).into(),
             format_count(replica.callers.into()).into(),
         ]);

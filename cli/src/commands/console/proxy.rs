@@ -31,7 +31,8 @@ const CHANGE_DEADLINE: Duration = Duration::from_secs(15);
 pub(super) struct Proxy {
     replicas: Replicas,
     token: String,
-    /// Has the port, because a browser keeps one set of cookies for all ports of a host.
+    /// The name includes the port, because a browser keeps one set of cookies for all ports of a
+    /// host.
     cookie_name: String,
 }
 
@@ -59,10 +60,12 @@ impl Proxy {
     fn has_token(&self, headers: &HeaderMap) -> bool {
         let texts = |name| headers.get_all(name).iter().flat_map(HeaderValue::to_str);
         let bearer = texts(AUTHORIZATION).filter_map(|value| value.strip_prefix("Bearer "));
-        let cookies = texts(COOKIE).flat_map(|cookies| cookies.split(';'));
-        let cookies = cookies.filter_map(|cookie| cookie.trim().split_once('='));
-        let own = cookies.filter_map(|(name, value)| (name == self.cookie_name).then_some(value));
-        bearer.chain(own).any(|token| self.is_token(token))
+        let cookies = texts(COOKIE)
+            .flat_map(|cookies| cookies.split(';'))
+            .filter_map(|cookie| cookie.trim().split_once('='))
+            .filter(|(name, _)| *name == self.cookie_name)
+            .map(|(_, value)| value);
+        bearer.chain(cookies).any(|token| self.is_token(token))
     }
 
     /// Moves the token from the address to a cookie. Then the address can be shared.
@@ -74,6 +77,7 @@ impl Proxy {
         if !self.is_token(token) {
             return None;
         }
+
         // With two slashes, the path would name another host.
         let mut location = format!("/{}", uri.path().trim_start_matches(['/', '\\']));
         if !others.is_empty() {
@@ -94,6 +98,7 @@ impl Proxy {
                 format!("cannot read the body: {error}"),
             )
         })?;
+
         let (retry, deadline) = if head.method == Method::POST {
             (Retry::OnlyIfNotSent, CHANGE_DEADLINE)
         } else {
@@ -120,11 +125,12 @@ async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
         let error = CliError::new(ExitCode::Unauthenticated, "the token is missing or wrong");
         return error_response(&error.hint("open the address that `trimtab console` has printed"));
     }
+
     let forwarded = proxy.forward(request).await;
     forwarded.unwrap_or_else(|error| error_response(&error))
 }
 
-/// One attempt. UNAVAILABLE means that the replica has not processed the request.
+/// Makes one attempt. UNAVAILABLE means that the replica has not processed the request.
 async fn send(
     channel: ReplicaChannel,
     head: &Parts,
@@ -142,9 +148,12 @@ async fn send(
     if let Ok(actor) = HeaderValue::try_from(default_actor()) {
         request.headers_mut().insert(FROM, actor);
     }
-    let response = channel.oneshot(request).await;
-    let response = response.map_err(|error| Status::from_error(error.into()))?;
-    let response = response.map(Body::new);
+
+    let response = channel
+        .oneshot(request)
+        .await
+        .map_err(|error| Status::from_error(error.into()))?
+        .map(Body::new);
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return Err(Status::unavailable(
             "the replica is no member of a cluster yet",

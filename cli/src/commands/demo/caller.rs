@@ -60,15 +60,17 @@ pub(super) struct CallerArgs {
 
 /// Makes calls until it is asked to stop. Then it waits for the last calls.
 pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let mut stdin = PipedLines::of_stdin();
+    let mut stdin = PipedLines::from_stdin();
     let client = global.client(&args.name)?;
     let catalog = CatalogClient::new(client.service(&args.service).connect().await?);
     let mut stopped = std::pin::pin!(asked_to_stop()?);
+
     let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
     let started = Instant::now();
     let mut bursts = interval(BURST_INTERVAL.max(Duration::from_secs(1) / args.rate));
     bursts.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut begun = 0_u64;
+
     loop {
         tokio::select! {
             _ = bursts.tick() => {}
@@ -78,6 +80,7 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
                 None => break,
             },
         }
+
         let due = (started.elapsed().as_secs_f64() * f64::from(args.rate)) as u64;
         while begun < due {
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
@@ -91,16 +94,21 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
             });
         }
     }
+
     // All permits are free when the last call has ended.
     let _ = permits.acquire_many(IN_FLIGHT_MAX).await;
     Ok(())
 }
 
 async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Duration) {
-    let (began, started) = (wall_clock(), Instant::now());
-    let answer = catalog.get_item(GetItemRequest { item_id: number });
-    let answer = timeout(deadline, answer).await;
-    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
+    let began = wall_clock();
+    let started = Instant::now();
+    let response = catalog.get_item(GetItemRequest { item_id: number });
+    let answer = match timeout(deadline, response).await {
+        Ok(answer) => answer,
+        Err(_) => Err(Status::deadline_exceeded("no response in time")),
+    };
+
     let release = |metadata: &MetadataMap| {
         let release = metadata.get(RELEASE_HEADER)?.to_str().ok()?;
         Some(release.to_owned())
@@ -112,6 +120,7 @@ async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Durat
             (release(status.metadata()), Some(error))
         }
     };
+
     let call = EndedCall {
         number,
         began,

@@ -98,6 +98,7 @@ impl Instance {
             let instance = Arc::clone(&instance);
             async move { Ok::<_, Infallible>(instance.get_root().await) }
         });
+
         let router = AxumRouter::new().route_service("/", http);
         Routes::from(router.fallback_service(unknown)).add_service(grpc)
     }
@@ -126,16 +127,18 @@ impl Instance {
         };
         sleep(faults.slowed(self.handling.latency)).await;
         drop(worker);
+
         if let Some(mut dependency) = self.dependency.clone() {
             let answer = dependency.get_item(GetItemRequest::default()).await;
             answer.map_err(|_| Status::internal("a dependency has failed"))?;
         }
+
         let number = if self.handling.random {
             rand::random()
         } else {
             self.calls.fetch_add(1, Ordering::Relaxed)
         };
-        match faults.of_call(number) {
+        match faults.for_call(number) {
             None => Ok(true),
             Some(Fault::NoTitle) => Ok(false),
             Some(Fault::Fail) => Err(Status::internal("this release is broken")),
@@ -171,6 +174,7 @@ impl Catalog for Instance {
                 return Err(status);
             }
         };
+
         let mut response = Response::new(GetItemResponse {
             title,
             group: self.group.clone(),

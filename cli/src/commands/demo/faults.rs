@@ -54,7 +54,7 @@ struct Line {
 
 impl Faults {
     /// The fault of the call with this number, from 0. Consecutive numbers have the right shares.
-    pub(super) fn of_call(&self, number: u64) -> Option<Fault> {
+    pub(super) fn for_call(&self, number: u64) -> Option<Fault> {
         let whole = u64::from(WHOLE);
         let point = (number % whole + 1) * STRIDE % whole;
         let shares = [
@@ -63,11 +63,15 @@ impl Faults {
             (self.not_found, Fault::NotFound),
             (self.no_title, Fault::NoTitle),
         ];
+
         let mut end = 0;
-        shares.into_iter().find_map(|(share, fault)| {
+        for (share, fault) in shares {
             end += u64::from(share.basis_points());
-            (point < end).then_some(fault)
-        })
+            if point < end {
+                return Some(fault);
+            }
+        }
+        None
     }
 
     /// The time of a call that takes `latency` without faults.
@@ -86,9 +90,12 @@ impl FromStr for Faults {
 }
 
 fn factor(text: &str) -> Result<f64, String> {
-    let factor = text.parse().ok();
-    let factor = factor.filter(|factor| (1.0..=SLOW_MAX).contains(factor));
-    factor.ok_or_else(|| format!("write a number from 1 to {SLOW_MAX}, for example 1.5"))
+    match text.parse::<f64>() {
+        Ok(factor) if (1.0..=SLOW_MAX).contains(&factor) => Ok(factor),
+        _ => Err(format!(
+            "write a number from 1 to {SLOW_MAX}, for example 1.5"
+        )),
+    }
 }
 
 #[cfg(test)]
@@ -99,7 +106,7 @@ mod tests {
     fn each_fault_has_its_share_of_a_short_run() {
         let faults: Faults = "--fail 20% --hang 2% --not-found 10%".parse().unwrap();
         for (fault, expected) in [(Fault::Fail, 40), (Fault::Hang, 4), (Fault::NotFound, 20)] {
-            let hits = (0..200).filter(|number| faults.of_call(*number) == Some(fault));
+            let hits = (0..200).filter(|number| faults.for_call(*number) == Some(fault));
             assert!(hits.count().abs_diff(expected) <= 1, "{fault:?}");
         }
     }
@@ -107,7 +114,7 @@ mod tests {
     #[test]
     fn empty_line_means_no_faults() {
         let (faults, latency) = ("".parse::<Faults>().unwrap(), Duration::from_secs(2));
-        assert!((0..10_000).all(|number| faults.of_call(number).is_none()));
+        assert!((0..10_000).all(|number| faults.for_call(number).is_none()));
         assert_eq!(faults.slowed(latency), latency);
     }
 

@@ -34,12 +34,14 @@ pub(super) async fn stay(
     let calls = ClientCalls::default();
     let screen = Screen::open(calls.clone());
     screen.headline("starting a registry, a shop and its callers");
+
     let console = processes.start_replicas().await?;
     processes.start_shop().await?;
     processes.start_servers(CATALOG, "v2", &[]).await?;
     processes
         .start_servers(CATALOG, "v3", &["--fail", "20%"])
         .await?;
+
     // The screen shows the calls that go to the catalog directly.
     processes
         .start_callers(FRONTEND, calls_per_second / 4, &ClientCalls::default())
@@ -48,6 +50,7 @@ pub(super) async fn stay(
         .start_callers(CATALOG, calls_per_second - calls_per_second / 4, &calls)
         .await?;
     drop(screen);
+
     let program = std::env::current_exe()?;
     let directory = program.parent().unwrap_or(&program);
     let playground = Playground {
@@ -58,6 +61,7 @@ pub(super) async fn stay(
         program_directory: directory.to_string_lossy().into_owned(),
     };
     output.line(&playground, Playground::guide)?;
+
     // Shows which release gets the calls, until Ctrl-C.
     let _calls = Screen::open(calls);
     std::future::pending().await
@@ -65,8 +69,10 @@ pub(super) async fn stay(
 
 impl Playground {
     fn guide(&self) -> String {
-        let tls = self.tls.as_ref();
-        let tls = tls.map(|directory| format!("\n  export TRIMTAB_TLS={}", directory.display()));
+        let tls = self
+            .tls
+            .as_ref()
+            .map(|directory| format!("\n  export TRIMTAB_TLS={}", directory.display()));
         format!(
             "\nIn a browser:
   {}

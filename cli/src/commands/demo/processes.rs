@@ -37,7 +37,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time limit for the last calls of a caller.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Longer than a demo.
+/// The certificates must outlast the demo.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// The number of log lines that are quoted if a process fails.
@@ -99,15 +99,18 @@ impl Process {
             .stdout(Stdio::piped())
             .stderr(File::create(&log)?)
             .kill_on_drop(true);
+
         // The user's settings for other replicas must not apply to the demo.
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("TRIMTAB_") {
                 command.env_remove(variable);
             }
         }
+
         // Ctrl-C reaches only the demo, which then ends the other processes in order.
         #[cfg(unix)]
         command.process_group(0);
+
         let mut child = command.spawn().map_err(|error| {
             CliError::new(ExitCode::Failed, format!("cannot start {name}: {error}"))
         })?;
@@ -148,13 +151,13 @@ impl Process {
 
     /// Creates an error that quotes the end of its log.
     pub(super) fn error(&self, what: &str) -> CliError {
-        let error = CliError::new(ExitCode::Failed, format!("{} {what}", self.name));
+        let mut error = CliError::new(ExitCode::Failed, format!("{} {what}", self.name));
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().filter(|line| !line.trim().is_empty()).collect();
-        let last = lines.iter().skip(lines.len().saturating_sub(QUOTED_LINES));
-        last.fold(error, |error, line| {
-            error.hint(format!("its log says: {line}"))
-        })
+        for line in lines.iter().skip(lines.len().saturating_sub(QUOTED_LINES)) {
+            error = error.hint(format!("its log says: {line}"));
+        }
+        error
     }
 }
 
@@ -202,8 +205,9 @@ impl Processes {
         if !directory.exists() {
             let hosts = [Ipv4Addr::LOCALHOST.to_string()];
             let issued = cert::issue(authority, role, &hosts, CERTIFICATE_LIFETIME)?;
-            let written = issued.write(&directory);
-            written.map_err(cert::not_written(&directory))?;
+            issued
+                .write(&directory)
+                .map_err(cert::not_written(&directory))?;
         }
         Ok(Some(directory))
     }
@@ -240,12 +244,15 @@ impl Processes {
     }
 
     async fn spawn_replicas(&mut self) -> Result<(), CliError> {
-        let addresses = (0..REPLICAS).map(|_| self.reserve_address());
-        let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
-        let peers = addresses.iter().zip(1..);
-        let peers: Vec<String> = peers
+        let addresses = (0..REPLICAS)
+            .map(|_| self.reserve_address())
+            .collect::<Result<Vec<_>, _>>()?;
+        let peers: Vec<String> = addresses
+            .iter()
+            .zip(1..)
             .map(|(address, id)| format!("{id}={address}"))
             .collect();
+
         for (address, id) in addresses.iter().zip(1_u64..) {
             let data = self.directory().join(format!("replica-{id}"));
             let mut arguments = vec![
@@ -266,6 +273,7 @@ impl Processes {
                 process,
             });
         }
+
         for replica in &mut self.replicas {
             replica.process.ready().await?;
         }
@@ -308,6 +316,7 @@ impl Processes {
             &INSTANCES.to_string(),
         ]);
         command.args(self.tls_flag(&Role::Service(service.into()))?);
+
         let mut process = Process::start(&format!("{service}-{group}"), command, self.directory())?;
         for _ in 0..INSTANCES {
             process.ready().await?;
@@ -325,7 +334,8 @@ impl Processes {
     ) -> Result<(), CliError> {
         let rate = (calls_per_second / CALLERS).max(1).to_string();
         for number in 1..=CALLERS {
-            let (name, endpoints) = (format!("{service}-caller-{number}"), self.endpoints());
+            let name = format!("{service}-caller-{number}");
+            let endpoints = self.endpoints();
             let caller = ["demo", "caller", service, "--name", &name, "--rate", &rate];
             let mut command = this_program(&caller)?;
             command.args(["--endpoints", &endpoints]);
@@ -346,6 +356,7 @@ impl Processes {
         let mut process = Process::start(name, command, self.directory())?;
         let calls = calls.clone();
         calls.add(&process.ready().await?);
+
         let lines = process.stdout.take();
         let reader = tokio::spawn(async move {
             let Some(mut lines) = lines else { return };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anstyle::{AnsiColor, Style};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
 
@@ -42,10 +42,6 @@ struct Shared {
     started: Instant,
 }
 
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock()
-}
-
 impl Screen {
     pub(super) fn open(calls: ClientCalls) -> Self {
         let shared = Arc::new(Mutex::new(Shared {
@@ -54,13 +50,14 @@ impl Screen {
             live: Live::default(),
             started: Instant::now(),
         }));
+
         let drawn = Arc::clone(&shared);
         let drawing = io::stderr().is_terminal().then(|| {
             tokio::spawn(async move {
                 let mut ticks = interval(DRAW_INTERVAL);
                 loop {
                     ticks.tick().await;
-                    lock(&drawn).draw();
+                    drawn.lock().draw();
                 }
             })
         });
@@ -69,14 +66,14 @@ impl Screen {
 
     /// Prints the headline of the next step.
     pub(super) fn headline(&self, text: &str) {
-        lock(&self.shared).print(text, HEADLINE);
+        self.shared.lock().print(text, HEADLINE);
     }
 
     pub(super) fn say(&self, text: &str) {
         // A URL has no spaces, so it stays on one line.
         let lines = anstream::adapter::strip_str(&wrapped(" ", Style::new(), text)).to_string();
         for line in lines.lines() {
-            lock(&self.shared).print(line, Style::new());
+            self.shared.lock().print(line, Style::new());
         }
     }
 }
@@ -86,7 +83,7 @@ impl Drop for Screen {
         if let Some(drawing) = self.drawing.take() {
             drawing.abort();
         }
-        lock(&self.shared).erase();
+        self.shared.lock().erase();
     }
 }
 
@@ -112,6 +109,7 @@ impl Shared {
         if self.recent.len() > WINDOW + 1 {
             self.recent.pop_front();
         }
+
         let (Some((from, before)), Some((to, after))) = (self.recent.front(), self.recent.back())
         else {
             return;
@@ -126,15 +124,18 @@ impl Shared {
 /// Formats one line for each release: its share of the calls as a bar, calls a second, mean
 /// latency, and failures.
 fn live_lines(before: &Calls, after: &Calls, seconds: f64) -> String {
-    let all = (after.total() - before.total()).max(1) as f64;
+    let total = (after.total() - before.total()).max(1) as f64;
     let failed = |errors: u64| match errors {
         0 => String::new(),
         errors => format!("{BAD}{} failed{BAD:#}", format_count(errors)),
     };
+
     let line = |(release, now): (&String, &super::calls::Tally)| {
         let then = before.to(release);
-        let (calls, errors) = (now.calls - then.calls, now.errors - then.errors);
-        let share = calls as f64 / all;
+        let calls = now.calls - then.calls;
+        let errors = now.errors - then.errors;
+
+        let share = calls as f64 / total;
         let bar = "█".repeat((share * BAR as f64).round() as usize);
         let style = if errors == 0 { GOOD } else { BAD };
         let latency = (now.seconds - then.seconds) * 1_000.0 / calls.max(1) as f64;
@@ -145,6 +146,7 @@ fn live_lines(before: &Calls, after: &Calls, seconds: f64) -> String {
             failed(errors),
         )
     };
+
     let mut lines: String = after.releases.iter().map(line).collect();
     if after.lost > before.lost {
         let lost = failed(after.lost - before.lost);

@@ -77,17 +77,19 @@ pub(super) struct ServerArgs {
 
 pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut stopped = std::pin::pin!(asked_to_stop()?);
-    let mut stdin = PipedLines::of_stdin();
+    let mut stdin = PipedLines::from_stdin();
 
-    let mut client = Client::builder()
+    let mut builder = Client::builder()
         .name(&args.id)
         .part_of(&args.service, &args.group);
     if let Some(zone) = &args.zone {
-        client = client.zone(zone);
+        builder = builder.zone(zone);
     }
-    let client = (!args.no_register)
-        .then(|| global.build_client(client))
-        .transpose()?;
+    let client = if args.no_register {
+        None
+    } else {
+        Some(global.build_client(builder)?)
+    };
     let dependency = match (&client, &args.calls) {
         (Some(client), Some(service)) => {
             Some(CatalogClient::new(client.service(service).connect_lazy()?))
@@ -101,6 +103,7 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
         Some(count) => (1..=count).map(|n| format!("{}-{n}", args.id)).collect(),
         None => vec![args.id.clone()],
     };
+
     let mut instances = JoinSet::new();
     for id in ids {
         let instance = Instance::new(
@@ -117,6 +120,7 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
             None => instances.spawn(serve_unregistered(instance, args, stopping)),
         };
     }
+
     loop {
         tokio::select! {
             ended = instances.join_next() => match ended {
@@ -173,6 +177,7 @@ async fn serve_unregistered(
     let listener = TcpListener::bind(args.listen).await?;
     let address = listener.local_addr()?;
     writeln!(io::stdout(), "{} listens at {address}", args.id)?;
+
     let server = Server::builder()
         .accept_http1(true)
         .add_routes(instance.into_routes())

@@ -10,7 +10,7 @@ use crate::signals::stdin_lines;
 pub(super) struct PipedLines(Option<mpsc::Receiver<String>>);
 
 impl PipedLines {
-    pub(super) fn of_stdin() -> Self {
+    pub(super) fn from_stdin() -> Self {
         Self(is_pipe().then(stdin_lines))
     }
 

@@ -22,10 +22,10 @@ use crate::output::rollout::{has_ended, share};
 /// The time limit for one thing to happen. The machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// It is long enough for some hundred calls to the new release.
+/// The length of a bake. It is long enough for some hundred calls to the new release.
 const BAKE: Duration = Duration::from_secs(15);
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What has happened in the demo.
 #[derive(Debug, Serialize)]
@@ -57,11 +57,13 @@ impl Story<'_> {
         let console = self.processes.start_replicas().await?;
         self.screen
             .say(&format!("Watch it in a browser: {console}"));
+
         self.processes.start_shop().await?;
         self.processes
             .start_callers(FRONTEND, calls_per_second, &self.calls)
             .await?;
         sleep(self.pause).await;
+
         let chapters = [
             (
                 "A good release has shipped.",
@@ -81,10 +83,9 @@ impl Story<'_> {
             ),
         ];
         self.processes.finish_callers().await?;
-        let (chapters, totals) = (
-            chapters.map(|(claim, passed)| Chapter { claim, passed }),
-            self.calls.all(),
-        );
+
+        let chapters = chapters.map(|(claim, passed)| Chapter { claim, passed });
+        let totals = self.calls.all();
         Ok(Report {
             passed: totals.lost == 0 && chapters.iter().all(|chapter| chapter.passed),
             chapters: chapters.into(),
@@ -117,15 +118,9 @@ impl Story<'_> {
             .start_servers(CATALOG, "v2", &["--fail", "70%"])
             .await?;
         let admin = self.admin()?;
-        admin
-            .shift(
-                &[ServiceShift::new(
-                    CATALOG,
-                    ShiftTarget::SwitchTo("v2".to_owned()),
-                )],
-                &options(),
-            )
-            .await?;
+        let switch = ServiceShift::new(CATALOG, ShiftTarget::SwitchTo("v2".to_owned()));
+        admin.shift(&[switch], &options()).await?;
+
         let alarm = until("the alarm of the cause", async || {
             let alarms = admin.describe(CATALOG).await?.alarms;
             Ok(alarms.into_iter().find(|alarm| {
@@ -135,6 +130,7 @@ impl Story<'_> {
         .await?;
         self.screen.say(&format!("The alarm: {alarm}"));
         sleep(self.pause).await;
+
         let Some(action) = alarm
             .action
             .filter(|action| action.kind() == ActionKind::Rollback)
@@ -142,15 +138,8 @@ impl Story<'_> {
             return Ok(false);
         };
         self.screen.say("The person runs that command.");
-        admin
-            .rollback(
-                &[RollbackTarget::new(
-                    &action.service,
-                    Undo::Group(action.target),
-                )],
-                &options(),
-            )
-            .await?;
+        let target = RollbackTarget::new(&action.service, Undo::Group(action.target));
+        admin.rollback(&[target], &options()).await?;
         self.until_calls_succeed().await?;
         sleep(self.pause).await;
         Ok(true)
@@ -159,20 +148,21 @@ impl Story<'_> {
     async fn kill_leader(&mut self) -> Result<bool, CliError> {
         self.screen
             .headline("4. The leader of the registry is killed");
-        let (admin, before) = (self.admin()?, self.calls.all());
+        let admin = self.admin()?;
+        let before = self.calls.all();
         let leader = admin.cluster_status().await?.leader_id;
         self.processes.kill_replica(leader).await?;
+
         let next = until("a new leader", async || {
             let next = admin.cluster_status().await?.leader_id;
             Ok(Some(next).filter(|next| ![0, leader].contains(next)))
         })
         .await?;
         sleep(self.pause).await;
+
         let after = self.calls.all();
-        let (calls, failed) = (
-            after.total() - before.total(),
-            after.failed() - before.failed(),
-        );
+        let calls = after.total() - before.total();
+        let failed = after.failed() - before.failed();
         self.screen.say(&format!("Replica {next} leads instead of replica {leader}. Of {} calls since then, {failed} have failed.", format_count(calls)));
         Ok(calls > 0 && failed == 0)
     }
@@ -197,13 +187,16 @@ impl Story<'_> {
             },
             replace: false,
         };
+
         let admin = self.admin()?;
         let key = RolloutKey::Id(admin.start_rollout(&start, &options()).await?.rollout().id);
+
         let mut shown = None;
         let rollout = until("the end of the rollout", async || {
             let rollout = admin.rollout(&key).await?.rollout().clone();
-            if let Some(share) =
-                share(&rollout).filter(|_| !has_ended(&rollout) && shown != rollout.step)
+            if !has_ended(&rollout)
+                && shown != rollout.step
+                && let Some(share) = share(&rollout)
             {
                 self.screen
                     .say(&format!("{group} gets {share} of the calls."));
@@ -212,6 +205,7 @@ impl Story<'_> {
             Ok(Some(rollout).filter(has_ended))
         })
         .await?;
+
         // The first sentence of the verdict has its reason.
         let reason = rollout.message.split(". ").next().unwrap_or_default();
         let end = if rollout.state() == RolloutState::Done {
@@ -242,13 +236,17 @@ impl Story<'_> {
 
 impl Report {
     pub(super) fn text(&self) -> String {
-        let lines = self.chapters.iter().map(|chapter| {
-            format!(
-                "{} {}\n",
-                if chapter.passed { "√" } else { "× Not so:" },
-                chapter.claim
-            )
-        });
+        let lines: String = self
+            .chapters
+            .iter()
+            .map(|chapter| {
+                format!(
+                    "{} {}\n",
+                    if chapter.passed { "√" } else { "× Not so:" },
+                    chapter.claim
+                )
+            })
+            .collect();
         let lost = match self.totals.lost {
             0 => String::new(),
             lost => format!(
@@ -256,10 +254,7 @@ impl Report {
                 self.totals.reasons.join("; ")
             ),
         };
-        format!(
-            "\n{}{lost}\nTo try the commands yourself: trimtab demo --stay\n",
-            String::from_iter(lines)
-        )
+        format!("\n{lines}{lost}\nTo try the commands yourself: trimtab demo --stay\n")
     }
 }
 
@@ -272,15 +267,16 @@ fn options() -> ChangeOptions {
 
 async fn until<T>(
     what: &str,
-    mut look: impl AsyncFnMut() -> Result<Option<T>, CliError>,
+    mut poll: impl AsyncFnMut() -> Result<Option<T>, CliError>,
 ) -> Result<T, CliError> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        if let Some(found) = look().await? {
+        if let Some(found) = poll().await? {
             return Ok(found);
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
+
     let message =
         format!("the demo has waited {TIMEOUT:.0?} for {what}. This machine may be too busy");
     Err(CliError::new(ExitCode::Failed, message).hint("trimtab demo --calls-per-second 60"))

@@ -39,7 +39,7 @@ const NOT_IMPORTED: [&str; 4] = [
     pod_metadata::BYPASS_KEY,
 ];
 
-/// Never returns.
+/// Imports a service, and starts again after each error. It never returns.
 pub(super) async fn follow(link: &Link, service: &str, here: &AdminClient, there: &AdminClient) {
     let there = there.clone().with_deadline(DEADLINE);
     loop {
@@ -56,10 +56,12 @@ async fn watch(
     there: &AdminClient,
 ) -> Result<std::convert::Infallible, Error> {
     let name = format!("{} on {}", link.name, actor::host().unwrap_or_default());
-    let (mut watch, mut is_absent) = (there.watch(service, &name).into_link(), false);
+    let mut watch = there.watch(service, &name).into_link();
+    let mut is_absent = false;
     // Imports go on while earlier changes wait for a local caller. Otherwise one slow caller would
     // leave all others with the addresses of stopped instances.
     let mut unconfirmed = FuturesOrdered::new();
+
     loop {
         let limit = if is_absent {
             ABSENT_TIMEOUT
@@ -73,6 +75,7 @@ async fn watch(
                 continue;
             }
         };
+
         let set = match event {
             Err(_still_absent) => Set::default(),
             Ok(event) => match event? {
@@ -92,24 +95,40 @@ async fn watch(
             },
         };
         is_absent = false;
-        // A change that removes no instance waits for no caller. Such are all the changes that a
-        // link in the opposite direction makes, so two links never wait for each other.
-        let (removed, revision) = (link.set_instances(service, &set), watch.revision());
+
+        let removed = link.set_instances(service, &set);
+        let revision = watch.revision();
         unconfirmed.push_back(async move {
-            // An error of the local registry does not show that its callers have followed.
-            let followed = async {
-                while until_unused(link, service, &removed, here).await.is_err() {
-                    sleep(RETRY_AFTER).await;
-                }
-            };
-            if !removed.is_empty() && timeout(FOLLOW_TIMEOUT, followed).await.is_err() {
-                warn!(
-                    service,
-                    "local callers may still use instances that the other region has removed"
-                );
-            }
+            wait_for_local_callers(link, service, &removed, here).await;
             revision
         });
+    }
+}
+
+/// Like [`until_unused`], but retries after errors, and gives up after [`FOLLOW_TIMEOUT`].
+async fn wait_for_local_callers(
+    link: &Link,
+    service: &str,
+    removed: &[Instance],
+    here: &AdminClient,
+) {
+    // A change that removes no instance waits for no caller. Such are all the changes that a link
+    // in the opposite direction makes, so two links never wait for each other.
+    if removed.is_empty() {
+        return;
+    }
+
+    // An error of the local registry does not show that its callers have followed.
+    let followed = async {
+        while until_unused(link, service, removed, here).await.is_err() {
+            sleep(RETRY_AFTER).await;
+        }
+    };
+    if timeout(FOLLOW_TIMEOUT, followed).await.is_err() {
+        warn!(
+            service,
+            "local callers may still use instances that the other region has removed"
+        );
     }
 }
 
@@ -139,6 +158,7 @@ async fn until_unused(
             break view.revision;
         }
     };
+
     let mut acks = here.acks(&[service.to_owned()], revision);
     while let Some(answer) = acks.next().await? {
         let links = answer
@@ -153,8 +173,8 @@ async fn until_unused(
     Ok(())
 }
 
-fn is_same(one: &Instance, other: &Instance) -> bool {
-    (&one.id, &one.address) == (&other.id, &other.address)
+fn is_same(a: &Instance, b: &Instance) -> bool {
+    a.id == b.id && a.address == b.address
 }
 
 /// The ready instances of the release that the link imports, as instances of its own group.
@@ -165,7 +185,8 @@ fn importable(link: &str, view: &View) -> Set {
     let imported = ready.map(|instance| {
         // Both regions can have an instance with one id. An id can also be an address.
         let id = instance.id.replace([':', '[', ']'], "-");
-        let id = String::from_iter(format!("{link}.{id}").chars().take(ID_BYTES_MAX));
+        let id: String = format!("{link}.{id}").chars().take(ID_BYTES_MAX).collect();
+
         let mut metadata = instance.metadata.clone();
         metadata.retain(|key, _| !NOT_IMPORTED.contains(&key.as_str()));
         SourceInstance {
@@ -205,6 +226,7 @@ impl Link {
                 }
                 _ => false,
             });
+
         let stays = |old: &Instance| {
             set.iter()
                 .flat_map(|new| &new.instance)

@@ -31,7 +31,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// The registry accepts 512 bytes, and a character has at most 4.
 const PROBLEM_CHARS_MAX: usize = 128;
 
-/// Has one request in flight at a time.
+/// A stream to the leader, with one request in flight at a time.
 struct Stream {
     sync: SyncStream,
 }
@@ -42,7 +42,9 @@ pub(super) async fn keep_writing(
     mut replicas: Replicas,
     global: &GlobalArgs,
 ) -> CliError {
-    let (mut has_connected, mut last_error) = (false, String::new());
+    let mut has_connected = false;
+    let mut last_error = String::new();
+
     loop {
         let opening = replicas.open("Sync", Retry::ReadOnly, RESPONSE_TIMEOUT, |channel| {
             Stream::open(channel, link)
@@ -61,6 +63,7 @@ pub(super) async fn keep_writing(
                 error.to_string()
             }
         };
+
         if last_error != error {
             warn!(
                 error,
@@ -69,6 +72,17 @@ pub(super) async fn keep_writing(
             last_error = error;
         }
         sleep(HEARTBEAT_INTERVAL).await;
+    }
+}
+
+fn log_import(service: &str, instances: usize, refusal: Option<&str>) {
+    match (instances, refusal) {
+        (_, Some(reason)) => warn!(service, reason, "the local registry refuses instances"),
+        (0, None) => warn!(
+            service,
+            "the other region has no ready instance, so no failover is possible"
+        ),
+        (instances, None) => info!(service, instances, "imported"),
     }
 }
 
@@ -88,16 +102,19 @@ impl Stream {
     }
 
     async fn write(mut self, link: &Link) -> Result<std::convert::Infallible, Status> {
-        let (mut changes, mut repeat_at) = (link.wanted.subscribe(), Instant::now());
+        let mut changes = link.wanted.subscribe();
+        let mut repeat_at = Instant::now();
         // The last result of each service that was logged.
-        let mut logged = BTreeMap::new();
+        let mut logged = BTreeMap::<String, (usize, Option<String>)>::new();
         let mut written = BTreeMap::<String, Set>::new();
+
         loop {
             let wanted = changes.borrow_and_update().clone();
             let heartbeat = heartbeat(&wanted);
             let is_current = heartbeat.problem.is_empty();
             let state = self.ask(Request::Heartbeat(heartbeat)).await?;
             let is_active = matches!(state, Response::State(state) if state.active);
+
             if is_active && is_current {
                 let repeats = Instant::now() >= repeat_at;
                 for (service, set) in wanted
@@ -106,10 +123,11 @@ impl Stream {
                 {
                     let is_written = written
                         .get(service)
-                        .is_some_and(|own| Arc::ptr_eq(own, set));
+                        .is_some_and(|last| Arc::ptr_eq(last, set));
                     if is_written && !repeats {
                         continue;
                     }
+
                     let request = ServiceInstances {
                         service: service.clone(),
                         instances: set.to_vec(),
@@ -119,28 +137,20 @@ impl Stream {
                     else {
                         return Err(Status::internal("the response fits no request"));
                     };
-                    let outcome = (
-                        set.len(),
-                        result
-                            .refused
-                            .into_iter()
-                            .next()
-                            .map(|refused| refused.reason),
-                    );
-                    if logged.insert(service.clone(), outcome.clone()).as_ref() != Some(&outcome) {
-                        match outcome {
-                            (_, Some(reason)) => {
-                                warn!(service, reason, "the local registry refuses instances")
-                            }
-                            (0, None) => warn!(
-                                service,
-                                "the other region has no ready instance, so no failover is possible"
-                            ),
-                            (instances, None) => info!(service, instances, "imported"),
-                        }
+
+                    let refusal = result
+                        .refused
+                        .into_iter()
+                        .next()
+                        .map(|refused| refused.reason);
+                    let outcome = (set.len(), refusal);
+                    if logged.get(service) != Some(&outcome) {
+                        log_import(service, outcome.0, outcome.1.as_deref());
+                        logged.insert(service.clone(), outcome);
                     }
                     written.insert(service.clone(), Arc::clone(set));
                 }
+
                 if repeats {
                     // This removes the services that the link has imported before its restart.
                     self.ask(Request::Services(SourceServices {

@@ -59,7 +59,7 @@ pub(crate) struct BakeArgs {
 }
 
 pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliError> {
-    let of_flags = Plan {
+    let from_flags = Plan {
         bake: args.time,
         ..args.signals.plan()
     };
@@ -68,7 +68,7 @@ pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliErr
             service: args.service.clone(),
             group: args.group.clone(),
         }],
-        plan: of_flags.or(args.file.read()?).into_bake(),
+        plan: from_flags.or(args.file.read()?).into_bake(),
         replace: false,
     };
 
@@ -84,7 +84,7 @@ pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliErr
 
     if started.dry_run {
         output.result(&started, |_| {
-            screen::of_change(bake, true, context.uses_tls)
+            screen::change_text(bake, true, context.uses_tls)
                 + &screen::analysis::rules(&started.signals)
         })?;
         output.note(change::DRY_RUN);

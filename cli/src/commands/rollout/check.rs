@@ -30,7 +30,7 @@ pub(super) struct CheckArgs {
 pub(super) struct CheckRunner {
     command: String,
     actor: String,
-    /// Stays until the registry has its result, or does not need it any more.
+    /// The current check. It is kept until the registry has its result, or no longer needs it.
     run: Option<Run>,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct CheckRunner {
 #[derive(Debug)]
 struct Run {
     step: u32,
-    /// For messages: "the check at 5%".
+    /// The name of the check in messages, such as "the check at 5%".
     name: String,
     task: AbortOnDropHandle<Ended>,
     ended: Option<Ended>,
@@ -80,6 +80,7 @@ impl CheckRunner {
         if !rollout.plan().pause_for_checks {
             return Err(has_no_checks(rollout));
         }
+
         let awaited = awaited_step(rollout);
         let Some(run) = &mut self.run else {
             if let Some(step) = awaited {
@@ -88,20 +89,27 @@ impl CheckRunner {
             }
             return Ok(false);
         };
-        let is_awaited = awaited == Some(run.step);
-        // A failed check counts even if a person has continued the rollout since.
-        let counts = |ended: &&Ended| {
-            is_awaited || matches!(ended.outcome, Outcome::Failed(_)) && !has_ended(rollout)
-        };
+
         if run.ended.is_none() && run.task.is_finished() {
             run.ended = Some((&mut run.task).await.map_err(std::io::Error::from)?);
         }
+
+        // A failed check counts even if a person has continued the rollout since.
+        let is_awaited = awaited == Some(run.step);
+        let counts = |ended: &&Ended| {
+            is_awaited || (matches!(ended.outcome, Outcome::Failed(_)) && !has_ended(rollout))
+        };
         let Some(ended) = run.ended.as_ref().filter(counts) else {
-            self.run.take_if(|_| !is_awaited);
+            if !is_awaited {
+                self.run = None;
+            }
             return Ok(false);
         };
-        let reported = run.report(ended, &self.actor, admin, rollout, progress);
-        if reported.await? {
+
+        let is_reported = run
+            .report(ended, &self.actor, admin, rollout, progress)
+            .await?;
+        if is_reported {
             self.run = None;
         }
         Ok(true)
@@ -130,10 +138,12 @@ impl Run {
         step: u32,
         progress: &mut Progress,
     ) -> Result<Self, CliError> {
-        let share = share(rollout).map(|share| share.to_string());
-        let share = share.unwrap_or_default();
+        let share = share(rollout)
+            .map(|share| share.to_string())
+            .unwrap_or_default();
         let name = format!("the check at {share}");
         progress.line(&format!("{name} begins"))?;
+
         let task = AbortOnDropHandle::new(tokio::spawn(shell::run(
             command.to_owned(),
             rollout.clone(),
@@ -164,6 +174,7 @@ impl Run {
         };
         let reason = format!("{} {what}", self.name);
         progress.line(&reason)?;
+
         let steering = Steering {
             expected_id: Some(rollout.id),
             checked_step,
@@ -175,6 +186,7 @@ impl Run {
             reason,
             ..ChangeOptions::default()
         };
+
         let refusal = match admin.steer_rollout(&steering, &options).await {
             Ok(_) => return Ok(true),
             // The control has no ready instance. A person must decide.
@@ -183,6 +195,7 @@ impl Run {
             Err(error) if error.is_transient() => return Ok(false),
             Err(error) => error,
         };
+
         let now = admin.rollout(&RolloutKey::Id(rollout.id)).await;
         if now.is_ok_and(|now| has_ended(now.rollout())) {
             return Ok(true);

@@ -30,6 +30,7 @@ pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Res
     if has_ended(rollout) {
         return replaced::check_routes(context, &services(rollout), rollout.route_revision).await;
     }
+
     let admin = context.admin.clone().with_deadline(replaced::ASK_WITHIN);
     // If no replica answers, it is not known whether the step was undone.
     let Ok(now) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
@@ -50,6 +51,9 @@ pub(super) fn check_not_undone(rollout: &Rollout) -> Result<(), CliError> {
 }
 
 fn services(rollout: &Rollout) -> Vec<String> {
-    let targets = rollout.targets.iter();
-    targets.map(|target| target.service.clone()).collect()
+    rollout
+        .targets
+        .iter()
+        .map(|target| target.service.clone())
+        .collect()
 }

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
+use trimtab_proto::v1::Rollout;
 
 use super::screen;
 use crate::context::Context;
@@ -59,17 +59,22 @@ impl Progress {
     /// Shows a state. While a check runs, it has the terminal for its own output.
     pub(super) fn show(&mut self, rollout: Rollout, check_runs: bool) -> Result<(), CliError> {
         let was_away = self.outage.take().is_some();
-        let has_changed = self.last.as_ref().map(position) != Some(position(&rollout));
+        let has_changed = self
+            .last
+            .as_ref()
+            .is_none_or(|last| !is_same_position(last, &rollout));
         let is_silent = self.live.is_none() && self.last_line.elapsed() >= SILENCE_MAX;
         if was_away || has_changed || is_silent {
             self.line(&sentence(&rollout))?;
         }
+
         if let Some(live) = &mut self.live
             && !check_runs
         {
             let screen = screen::text(&rollout, self.uses_tls);
             self.output.redraw(live, &screen)?;
         }
+
         self.last = Some(rollout);
         Ok(())
     }
@@ -91,7 +96,8 @@ impl Progress {
         self.erase()?;
         self.last_line = Instant::now();
         let waited = self.started.elapsed().as_secs();
-        let (minutes, seconds) = (waited / 60, waited % 60);
+        let minutes = waited / 60;
+        let seconds = waited % 60;
         self.output
             .note(&format!("{minutes:>2}:{seconds:02}  {text}"));
         Ok(())
@@ -106,6 +112,6 @@ impl Progress {
     }
 }
 
-fn position(rollout: &Rollout) -> (Option<u32>, RolloutState, RolloutCause) {
-    (rollout.step, rollout.state(), rollout.cause())
+fn is_same_position(a: &Rollout, b: &Rollout) -> bool {
+    a.step == b.step && a.state() == b.state() && a.cause() == b.cause()
 }

@@ -15,10 +15,11 @@ use self::analysis::Detail;
 
 pub(super) mod analysis;
 
-/// The JSON has all the output that the rollout keeps.
+/// The maximum number of lines of a check that are shown. The JSON has all that the rollout keeps.
 const OUTPUT_LINES_MAX: usize = 10;
 
-/// `uses_tls`: this command does.
+/// Shows a rollout with the signals that decide. `uses_tls` says whether this command connects
+/// with TLS.
 pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
     with_detail(rollout, uses_tls, Detail::Deciding)
 }
@@ -32,20 +33,13 @@ pub(super) fn with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> 
         FAINT,
         &started,
     );
+
     text += &steps(rollout);
     for target in &rollout.targets {
         text += &analysis::text(rollout, target, detail);
     }
-    if !rollout.check_output.trim().is_empty() {
-        let _ = writeln!(
-            text,
-            "{FAINT}the output of the last --check ends with:{FAINT:#}"
-        );
-        let lines: Vec<&str> = rollout.check_output.lines().collect();
-        for line in &lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..] {
-            let _ = writeln!(text, "  | {line}");
-        }
-    }
+    text += &check_output(rollout);
+
     if rollout.can_step_back {
         let when = "if the whole service gets worse within an hour, and before the teardown";
         text += &wrapped("step back:", PLAIN, when);
@@ -55,12 +49,26 @@ pub(super) fn with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> 
 
 /// Shows the result of a change. After a dry run, the rollout is not in this state, so there are no
 /// next commands.
-pub(super) fn of_change(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> String {
+pub(super) fn change_text(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> String {
     if dry_run {
         wrapped("would be:", NOTICE, &sentence(rollout)) + &steps(rollout) + &warnings(rollout)
     } else {
         text(rollout, uses_tls)
     }
+}
+
+/// Shows the last lines that the last `--check` has printed.
+fn check_output(rollout: &Rollout) -> String {
+    if rollout.check_output.trim().is_empty() {
+        return String::new();
+    }
+
+    let mut text = format!("{FAINT}the output of the last --check ends with:{FAINT:#}\n");
+    let lines: Vec<&str> = rollout.check_output.lines().collect();
+    for line in &lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..] {
+        let _ = writeln!(text, "  | {line}");
+    }
+    text
 }
 
 fn headline(rollout: &Rollout) -> String {
@@ -82,6 +90,7 @@ fn steps(rollout: &Rollout) -> String {
         RolloutState::Done => Some(steps.len()),
         _ => rollout.step.map(|step| step as usize),
     };
+
     let mut text = String::new();
     for (index, share) in steps.iter().chain([&WHOLE]).enumerate() {
         let share = Percent::from_basis_points(*share);
@@ -108,28 +117,44 @@ fn safety(rollout: &Rollout) -> String {
     if has_ended(rollout) || rollout.step.is_none() || is_bake(rollout) {
         return String::new();
     }
-    let analyses = || rollout.targets.iter().flat_map(|target| &target.analysis);
-    let way_back = match controls(rollout, |target| !target.can_roll_back).as_str() {
-        "" if analyses().any(|analysis| !analysis.control_problem.is_empty()) => wrapped(
+
+    // The evidence comes from the counts of failures. It is left out if a signal is worse, because
+    // it would contradict a signal that compares means.
+    let has_worse_signal = rollout
+        .targets
+        .iter()
+        .flat_map(|target| &target.analysis)
+        .flat_map(|analysis| &analysis.signals)
+        .any(|signal| signal.answer() == SignalAnswer::Worse);
+    if has_worse_signal {
+        return rollback_line(rollout);
+    }
+    wrapped("evidence:", PLAIN, &evidence(rollout)) + &rollback_line(rollout)
+}
+
+/// Says whether the controls can take all calls back.
+fn rollback_line(rollout: &Rollout) -> String {
+    let too_small = controls(rollout, |target| !target.can_roll_back);
+    if !too_small.is_empty() {
+        let unable = format!("{too_small} cannot take all calls: too few instances are ready");
+        return wrapped("rollback:", NOTICE, &unable);
+    }
+
+    let is_control_worse = rollout
+        .targets
+        .iter()
+        .flat_map(|target| &target.analysis)
+        .any(|analysis| !analysis.control_problem.is_empty());
+    if is_control_worse {
+        return wrapped(
             "rollback:",
             NOTICE,
             "it may do harm, because the control is worse",
-        ),
-        "" => {
-            let able = format!("{} can take all calls", controls(rollout, |_| true));
-            wrapped("rollback:", PLAIN, &able)
-        }
-        small => {
-            let unable = format!("{small} cannot take all calls: too few instances are ready");
-            wrapped("rollback:", NOTICE, &unable)
-        }
-    };
-    // The evidence is that of the counts. It would contradict a signal that is worse in a mean.
-    let mut signals = analyses().flat_map(|analysis| &analysis.signals);
-    if signals.any(|signal| signal.answer() == SignalAnswer::Worse) {
-        return way_back;
+        );
     }
-    wrapped("evidence:", PLAIN, &evidence(rollout)) + &way_back
+
+    let able = format!("{} can take all calls", controls(rollout, |_| true));
+    wrapped("rollback:", PLAIN, &able)
 }
 
 fn evidence(rollout: &Rollout) -> String {
@@ -158,8 +183,9 @@ fn controls(rollout: &Rollout, select: impl Fn(&&RolloutTarget) -> bool) -> Stri
 }
 
 fn warnings(rollout: &Rollout) -> String {
-    let warnings = rollout.warnings.iter();
-    warnings
+    rollout
+        .warnings
+        .iter()
         .map(|warning| wrapped("warning:", NOTICE, warning))
         .collect()
 }
@@ -168,6 +194,7 @@ fn next_commands(rollout: &Rollout) -> String {
     let commands = choices(rollout);
     let widths = commands.iter().map(|(command, _)| command.chars().count());
     let width = widths.max().unwrap_or_default();
+
     let mut text = String::new();
     for (command, purpose) in commands {
         let _ = writeln!(
@@ -180,9 +207,11 @@ fn next_commands(rollout: &Rollout) -> String {
 
 /// The commands that make sense in this state, each with its purpose.
 fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
-    let (service, release) = (service(rollout), release(rollout));
+    let service = service(rollout);
+    let release = release(rollout);
     let steer = |verb: &str, purpose| (format!("rollout {verb} {release}"), purpose);
     let abort = steer("abort", "to go back");
+
     match rollout.state() {
         RolloutState::Passed => Vec::new(),
         RolloutState::Inconclusive if rollout.cause() == RolloutCause::ControlWorse => {
@@ -202,7 +231,9 @@ fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
         RolloutState::Paused => vec![steer("resume", "to continue"), abort],
         RolloutState::Held => vec![steer("promote", "to make the next step anyway"), abort],
         RolloutState::Done if rollout.targets.iter().all(|target| target.can_roll_back) => {
-            teardowns(rollout).chain([abort]).collect()
+            let mut commands = teardowns(rollout);
+            commands.push(abort);
+            commands
         }
         RolloutState::Done => Vec::new(),
         RolloutState::RolledBack => {
@@ -214,15 +245,19 @@ fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
 }
 
 /// The teardown of each control, unless the rollout does that itself.
-fn teardowns(rollout: &Rollout) -> impl Iterator<Item = (String, &'static str)> {
-    let is_manual = rollout.plan().teardown_after.is_none();
-    let targets = rollout.targets.iter().filter(move |_| is_manual);
-    targets.flat_map(|target| {
-        target.controls.iter().map(|control| {
+fn teardowns(rollout: &Rollout) -> Vec<(String, &'static str)> {
+    if rollout.plan().teardown_after.is_some() {
+        return Vec::new();
+    }
+
+    let mut commands = Vec::new();
+    for target in &rollout.targets {
+        for control in &target.controls {
             let command = format!("teardown {} {control}", target.service);
-            (command, "to stop the old release")
-        })
-    })
+            commands.push((command, "to stop the old release"));
+        }
+    }
+    commands
 }
 
 #[cfg(test)]

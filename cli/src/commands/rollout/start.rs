@@ -6,7 +6,7 @@ use clap::Args;
 use trimtab_admin::args::PlanArgs;
 use trimtab_admin::change::ChangeOptions;
 use trimtab_admin::rollout::{Plan, Start};
-use trimtab_proto::v1::GroupRef;
+use trimtab_proto::v1::{GroupRef, Rollout};
 
 use super::check::CheckArgs;
 use super::plan_file::PlanFileArgs;
@@ -85,33 +85,32 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
         retry: args.retry,
         ..args.request_id.apply(args.record.options())
     };
-    let started = context.admin.start_rollout(&args.start()?, &options).await;
-    let started = started.map_err(|cause| change::error(cause, &options))?;
+    let started = context
+        .admin
+        .start_rollout(&args.start()?, &options)
+        .await
+        .map_err(|cause| change::error(cause, &options))?;
     let rollout = started.rollout();
+
     if started.joined {
-        let id = rollout.id;
-        let advice = if has_ended(rollout) {
-            ""
-        } else {
-            ". To start again with other flags, add --replace"
-        };
-        output.note(&format!(
-            "joined rollout {id}, which keeps its plan{advice}"
-        ));
-    }
-    for target in rollout.targets.iter().filter(|_| !started.joined) {
-        for warning in crate::commands::check::warnings(context, &target.service).await {
-            output.warn(&warning);
+        output.note(&joined_note(rollout));
+    } else {
+        for target in &rollout.targets {
+            for warning in crate::commands::check::warnings(context, &target.service).await {
+                output.warn(&warning);
+            }
         }
     }
+
     if args.waiting.waits() && !started.dry_run {
         for warning in &started.warnings {
             output.warn(warning);
         }
         return wait::for_started(context, rollout, args.check.runner(&options.actor)).await;
     }
+
     output.result(&started, |_| {
-        let text = screen::of_change(rollout, started.dry_run, context.uses_tls);
+        let text = screen::change_text(rollout, started.dry_run, context.uses_tls);
         if started.dry_run {
             text + &screen::analysis::rules(&started.signals)
         } else {
@@ -127,19 +126,34 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
             "to wait for its end: trimtab rollout wait {release}"
         ));
     }
+
     // A repeated request gets the rollout as it is now.
     confirmation::check_not_undone(rollout)
 }
 
+fn joined_note(rollout: &Rollout) -> String {
+    let advice = if has_ended(rollout) {
+        ""
+    } else {
+        ". To start again with other flags, add --replace"
+    };
+    format!(
+        "joined rollout {}, which keeps its plan{advice}",
+        rollout.id
+    )
+}
+
 impl StartArgs {
     fn start(&self) -> Result<Start, CliError> {
-        let canaries = service_groups(&self.targets)?.into_iter();
-        let canaries = canaries.map(|(service, group)| GroupRef {
-            service: service.to_owned(),
-            group: group.to_owned(),
-        });
+        let canaries = service_groups(&self.targets)?
+            .into_iter()
+            .map(|(service, group)| GroupRef {
+                service: service.to_owned(),
+                group: group.to_owned(),
+            })
+            .collect();
         Ok(Start {
-            canaries: canaries.collect(),
+            canaries,
             plan: Plan {
                 pause_for_checks: self.check.is_set(),
                 check_timeout: self.check_timeout,

@@ -46,20 +46,21 @@ enum Shown {
 }
 
 pub(super) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
-    let look = async |admin: &AdminClient| look(args, admin).await;
+    let fetch = async |admin: &AdminClient| fetch(args, admin).await;
     let detail = if args.all_signals {
         Detail::All
     } else {
         Detail::Deciding
     };
     let text = |shown: &Shown| shown.text(context.uses_tls, detail);
+
     if args.watch {
-        return repeat::every_second(context, look, text).await;
+        return repeat::every_second(context, fetch, text).await;
     }
-    context.output.result(&look(&context.admin).await?, text)
+    context.output.result(&fetch(&context.admin).await?, text)
 }
 
-async fn look(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
+async fn fetch(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
     Ok(match &args.service {
         Some(service) if !args.list => {
             let key = RolloutKey::Service(service.clone());
@@ -91,8 +92,10 @@ fn list_text(rollouts: &[Rollout]) -> String {
     if rollouts.is_empty() {
         return "no rollouts. To start one: trimtab rollout start SERVICE GROUP\n".to_owned();
     }
+
     let mut rollouts: Vec<&Rollout> = rollouts.iter().collect();
     rollouts.sort_by_key(|rollout| has_ended(rollout));
+
     let mut table = Table::new(&[">ID", "RELEASE", "STATE", ">STARTED"]);
     for rollout in rollouts {
         table.row([

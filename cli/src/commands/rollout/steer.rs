@@ -48,7 +48,8 @@ pub(super) async fn set_state(
     action: RolloutAction,
     context: &Context,
 ) -> Result<(), CliError> {
-    send(args, action, false, context).await.map(drop)
+    send(args, action, false, context).await?;
+    Ok(())
 }
 
 /// Promotes or aborts.
@@ -86,13 +87,18 @@ async fn send(
         group: args.group.clone(),
         ..Steering::new(&args.service, action)
     };
-    let steered = context.admin.steer_rollout(&steering, &options).await;
-    let steered = steered.map_err(|cause| change::error(cause, &options))?;
+    let steered = context
+        .admin
+        .steer_rollout(&steering, &options)
+        .await
+        .map_err(|cause| change::error(cause, &options))?;
+
     output.result(&steered, |steered| {
-        let screen = screen::of_change(steered.rollout(), steered.dry_run, context.uses_tls);
+        let screen = screen::change_text(steered.rollout(), steered.dry_run, context.uses_tls);
         change::tables(&steered.changes) + &screen
     })?;
     output.warnings(&steered.warnings);
+
     if steered.dry_run {
         output.note(change::DRY_RUN);
     } else if action != RolloutAction::Abort {

@@ -23,7 +23,7 @@ use crate::output::rollout::{awaited_step, has_ended, is_bake, noun, release, se
 use crate::signals::asked_to_stop;
 
 /// The interval between requests.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const NO_LEADER: &str = "the replicas that answer have no leader";
 
@@ -107,6 +107,7 @@ async fn for_answer(
     let admin = context.admin.clone().with_deadline(DEFAULT_DEADLINE);
     let mut progress = Progress::new(context);
     let interrupted = asked_to_stop()?;
+
     let ended = tokio::select! {
         // A signal that also ends the check must not abort the rollout.
         biased;
@@ -115,6 +116,7 @@ async fn for_answer(
         limit = time_limit(context) => Err(format!("no answer within {}", format_seconds(limit))),
     };
     progress.erase()?;
+
     match ended {
         Ok(followed) => conclude(context, &followed?).await,
         Err(why) => give_up(context, &why, &progress),
@@ -149,6 +151,7 @@ async fn follow(
                 }
                 // A newer rollout of the service must not give the answer for this one.
                 key = RolloutKey::Id(rollout.id);
+
                 let is_outdated = match &mut check {
                     Some(check) => check.advance(admin, &rollout, progress).await?,
                     None => false,
@@ -163,28 +166,30 @@ async fn follow(
             Err(error) if error.is_transient() => progress.show_outage(&error.to_string())?,
             Err(error) => return Err(error.into()),
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Checks that the newest rollout of a service is the one that is meant.
 fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Result<(), CliError> {
     let hint = format!("to list the rollouts: trimtab rollout status {service} --list");
-    // Its verdict would not say that a release has shipped.
+    // The verdict of a bake would not say that a release has shipped.
     if is_bake(rollout) {
         let message = format!("service {service} has had a bake since its last rollout");
         return Err(CliError::new(ExitCode::Refused, message).hint(hint));
     }
 
-    let mut targets = rollout.targets.iter();
-    let own = targets.find(|target| target.service == service);
-    let Some((other, group)) = own
-        .zip(group)
-        .filter(|(target, group)| target.canary != *group)
-    else {
+    let target = rollout
+        .targets
+        .iter()
+        .find(|target| target.service == service);
+    let (Some(target), Some(group)) = (target, group) else {
         return Ok(());
     };
-    let canary = &other.canary;
+    let canary = &target.canary;
+    if canary == group {
+        return Ok(());
+    }
     let message =
         format!("the canary of the newest rollout of service {service} is {canary}, not {group}");
     Err(CliError::new(ExitCode::Refused, message).hint(hint))
@@ -203,6 +208,7 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
     let printed = print(context, rollout);
     let context = context.for_next_change();
     let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
+
     // A closed stdout has the exit code 0, so it must not replace any answer.
     let (exit, answer) = match rollout.state() {
         RolloutState::Done => return confirm().await.and(printed),
@@ -235,6 +241,7 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliE
         let message = format!("{why}, and the state of the rollout is unknown: {cause}");
         return Err(CliError::new(ExitCode::Held, message));
     };
+
     // As in `conclude`, the answer counts more than a closed stdout.
     let _ = print(context, rollout);
     let message = match outage {
@@ -245,6 +252,7 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliE
         ),
         Some(outage) => format!("{why}; the state that is shown may be old: {outage}"),
     };
+
     let check = if rollout.plan().pause_for_checks {
         " --check COMMAND"
     } else {

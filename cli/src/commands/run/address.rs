@@ -6,7 +6,7 @@ use std::net::IpAddr;
 /// A host and a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Address {
-    /// Without the brackets of an IPv6 address.
+    /// A name or an IP address. An IPv6 address has no brackets.
     host: String,
     port: u16,
 }
@@ -21,9 +21,11 @@ impl Address {
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'));
         let host = bare.unwrap_or(host);
+
         if port == 0 {
             return Err("callers cannot connect to port 0; give 1 to 65535".to_owned());
         }
+
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         let is_ip = host.parse::<IpAddr>().is_ok();
         if host.is_empty() || !(is_ip || host.bytes().all(is_name)) {
@@ -34,6 +36,7 @@ impl Address {
                 "callers cannot connect to {host}; give the address of this machine"
             ));
         }
+
         let host = host.to_owned();
         Ok(Self { host, port })
     }
@@ -43,14 +46,13 @@ impl Address {
     /// # Errors
     /// The text is not valid. The message has the reason.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let parts = text.rsplit_once(':');
-        let read = parts.and_then(|(host, port)| Some((host, port.parse().ok()?)));
-        match read {
-            Some((host, port)) if host.starts_with('[') || !host.contains(':') => {
-                Self::new(host, port)
-            }
-            _ => Err(format!("--address {text:?} is not HOST:PORT")),
+        if let Some((host, port)) = text.rsplit_once(':')
+            && let Ok(port) = port.parse::<u16>()
+            && (host.starts_with('[') || !host.contains(':'))
+        {
+            return Self::new(host, port);
         }
+        Err(format!("--address {text:?} is not HOST:PORT"))
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -64,17 +66,17 @@ impl Address {
             let host = host.trim_start_matches('[').trim_end_matches(']');
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
         };
-        let host_of = |endpoint: &str| {
-            let endpoint = endpoint.trim().trim_start_matches("http://").to_owned();
-            let host = endpoint.rsplit_once(':').map(|(host, _)| host.to_owned());
-            host.unwrap_or(endpoint)
-        };
-        let mut elsewhere = endpoints.split(',').map(host_of);
-        (is_local(&self.host) && !elsewhere.any(|host| is_local(&host))).then(|| {
-            format!(
-                "callers on other machines cannot reach {self}: set --host or --address to an address that they can reach"
-            )
-        })
+        let is_registry_local = endpoints.split(',').any(|endpoint| {
+            let endpoint = endpoint.trim().trim_start_matches("http://");
+            is_local(endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host))
+        });
+        if !is_local(&self.host) || is_registry_local {
+            return None;
+        }
+
+        Some(format!(
+            "callers on other machines cannot reach {self}: set --host or --address to an address that they can reach"
+        ))
     }
 }
 

@@ -40,6 +40,7 @@ struct Socket<'a> {
 pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
     let found = lookup_host(address).await.into_iter().flatten();
     let ips: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+
     let mut open = count_in(&read_tables().await?, &ips, port);
     // Zero stops the program, so one omitted line must not be enough for it.
     if open == Some(0) {
@@ -66,29 +67,39 @@ fn owner_in(tables: &str, client: SocketAddr, server: SocketAddr) -> Option<u32>
 }
 
 async fn read_tables() -> Result<String, String> {
-    let ipv4 = read_to_string(IPV4_TABLE).await;
-    let ipv4 = ipv4.map_err(|error| format!("{IPV4_TABLE}: {error}"))?;
+    let ipv4 = read_to_string(IPV4_TABLE)
+        .await
+        .map_err(|error| format!("{IPV4_TABLE}: {error}"))?;
     // The file does not exist on a machine without IPv6.
     Ok(ipv4 + &read_to_string(IPV6_TABLE).await.unwrap_or_default())
 }
 
 /// Returns `None` if the tables have no socket with this port.
 fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
-    let sockets = tables.lines().filter_map(Socket::parse);
-    let mut sockets: Vec<Socket<'_>> = sockets.filter(|socket| socket.port == port).collect();
+    let mut sockets: Vec<Socket<'_>> = tables
+        .lines()
+        .filter_map(Socket::parse)
+        .filter(|socket| socket.port == port)
+        .collect();
+
     // Other programs can have the same port at other IP addresses. But with NAT, no socket has the
     // program's address.
-    let is_own = |socket: &Socket<'_>| ips.contains(&socket.ip);
+    let has_program_ip = |socket: &Socket<'_>| ips.contains(&socket.ip);
     let listens = |socket: &Socket<'_>| socket.state == LISTEN;
     if sockets
         .iter()
-        .any(|socket| listens(socket) && is_own(socket))
+        .any(|socket| listens(socket) && has_program_ip(socket))
     {
-        sockets.retain(is_own);
+        sockets.retain(has_program_ip);
     }
-    let open = sockets.iter().filter(|socket| OPEN.contains(&socket.state));
-    let open: HashSet<_> = open.map(|socket| (socket.ip, socket.peer)).collect();
-    let open = open.len();
+
+    // A set counts a repeated line only once.
+    let connections: HashSet<_> = sockets
+        .iter()
+        .filter(|socket| OPEN.contains(&socket.state))
+        .map(|socket| (socket.ip, socket.peer))
+        .collect();
+    let open = connections.len();
     (open > 0 || sockets.iter().any(listens)).then_some(open)
 }
 
@@ -115,6 +126,7 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
         let word = u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?;
         bytes.extend(word.to_ne_bytes());
     }
+
     let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
         Ok(v4) => IpAddr::from(v4),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),

@@ -57,7 +57,7 @@ const SIGNAL_NUMBER_MAX: i32 = 64;
 const SIGNALS_QUEUED_MAX: usize = 64;
 
 /// The maximum number of registry events that wait. If there are more, the registration task waits.
-const NEWS_QUEUED_MAX: usize = 8;
+const EVENTS_QUEUED_MAX: usize = 8;
 
 /// How often to look for the end of a process group. Its last process may not be a child of the
 /// supervisor.
@@ -83,7 +83,7 @@ struct Executor {
     program: Program,
     address: Address,
     client: Client,
-    /// All must pass.
+    /// The program is ready only if all of these pass.
     checks: Arc<[Check]>,
     check_timeout: Duration,
     stop_signal: Signal,
@@ -108,15 +108,18 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut child = signal(SignalKind::child())?;
-    let mut passed_on = listen()?;
-    let (told, mut news) = mpsc::channel(NEWS_QUEUED_MAX);
+    let mut forwarded = listen()?;
+
+    let (event_sender, mut events) = mpsc::channel(EVENTS_QUEUED_MAX);
     let (checked, mut results) = mpsc::channel(1);
     let (status, desired) = watch::channel(DesiredStatus::Absent);
+
     let port = Port::probe(&plan.address.to_string(), plan.check_timeout).await;
     if port == Port::Proxied {
         plan.check.expect_proxy();
     }
-    // Otherwise the instance would register, and callers would call the other process.
+    // If another process passes the check, the instance would become ready, and callers would call
+    // that process.
     if port == Port::Open && plan.check.ask(plan.check_timeout).await.is_ok() {
         let reason = "the check passes already, so another process has the address".to_owned();
         plan.log.write(&LogEvent::NotStarted {
@@ -124,12 +127,14 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
         });
         return Ok(Ending::NotStarted(reason));
     }
+
     let rules = Rules {
         is_port_open: port == Port::Open,
         ..plan.rules
     };
-    let registrar = RegistrationTask::new(plan.instance, rules.drain_within, desired, told);
+    let registrar = RegistrationTask::new(plan.instance, rules.drain_within, desired, event_sender);
     let _registrar = AbortOnDropHandle::new(tokio::spawn(registrar.run()));
+
     let mut executor = Executor {
         program: plan.program,
         address: plan.address,
@@ -146,22 +151,24 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
         status,
         ending: None,
     };
+
     let mut input = Input::Tick;
     loop {
-        if let Some(ending) = executor.take(input) {
+        if let Some(ending) = executor.handle(input) {
             return Ok(ending);
         }
+
         let is_lingering = executor.process.as_ref().is_some_and(Process::is_lingering);
         input = tokio::select! {
             _ = terminate.recv() => Input::StopAsked,
             _ = interrupt.recv() => Input::StopAsked,
             _ = child.recv() => executor.reap(),
             () = sleep(GROUP_INTERVAL), if is_lingering => executor.reap(),
-            Some(signal) = passed_on.recv() => {
-                executor.pass_on(signal);
+            Some(signal) = forwarded.recv() => {
+                executor.forward(signal);
                 Input::Tick
             }
-            Some(event) = news.recv() => Input::Registry(event),
+            Some(event) = events.recv() => Input::Registry(event),
             Some(result) = results.recv() => result,
             () = executor.next_wake() => Input::Tick,
         };
@@ -186,10 +193,26 @@ fn listen() -> io::Result<mpsc::Receiver<Signal>> {
     Ok(receiver)
 }
 
+/// Runs the checks until one fails. Sends [`Input::Served`] for each certificate that it verifies.
+async fn run_checks(
+    checks: &[Check],
+    within: Duration,
+    inputs: &mpsc::Sender<Input>,
+) -> Result<(), String> {
+    for check in checks {
+        if let Some(served) = check.ask(within).await? {
+            let is_due = credentials::now() >= served.renewal_due();
+            let ends = SystemTime::UNIX_EPOCH + Duration::from_secs(served.not_after);
+            let _ = inputs.send(Input::Served(is_due.then_some(ends))).await;
+        }
+    }
+    Ok(())
+}
+
 impl Executor {
     /// Passes `input` to the supervisor and executes its effects. Returns the ending when the
     /// supervision has ended.
-    fn take(&mut self, input: Input) -> Option<Ending> {
+    fn handle(&mut self, input: Input) -> Option<Ending> {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             for effect in self.supervisor.step(self.began.elapsed(), input) {
@@ -224,28 +247,21 @@ impl Executor {
     }
 
     fn check(&mut self) {
-        let (checks, within) = (Arc::clone(&self.checks), self.check_timeout);
+        let checks = Arc::clone(&self.checks);
+        let within = self.check_timeout;
         let checked = self.checked.clone();
         let asking = tokio::spawn(async move {
-            let result = async {
-                for check in checks.iter() {
-                    if let Some(served) = check.ask(within).await? {
-                        let is_due = credentials::now() >= served.renewal_due();
-                        let ends = SystemTime::UNIX_EPOCH + Duration::from_secs(served.not_after);
-                        let _ = checked.send(Input::Served(is_due.then_some(ends))).await;
-                    }
-                }
-                Ok(())
-            };
-            let result = result.await;
+            let result = run_checks(&checks, within, &checked).await;
             let _ = checked.send(Input::Checked(result)).await;
         });
         self.checking = Some(AbortOnDropHandle::new(asking));
     }
 
-    /// Ends the check in progress, whose connection would be counted.
+    /// Counts the open connections after a delay. This ends the check in progress, whose connection
+    /// would be counted.
     fn count(&mut self, after: Duration) {
-        let (address, port) = (self.address.to_string(), self.address.port());
+        let address = self.address.to_string();
+        let port = self.address.port();
         let counted = self.checked.clone();
         let counting = tokio::spawn(async move {
             sleep(after).await;
@@ -255,7 +271,7 @@ impl Executor {
         self.checking = Some(AbortOnDropHandle::new(counting));
     }
 
-    fn pass_on(&self, signal: Signal) {
+    fn forward(&self, signal: Signal) {
         if let Some(process) = &self.process {
             process.signal(signal);
         }

@@ -51,7 +51,7 @@ pub(crate) struct Check {
     address: String,
     uses_tls: bool,
     /// The certificate of the instance, if it serves TLS. The program must prove the same identity.
-    own: Option<Credentials>,
+    credentials: Option<Credentials>,
     /// Whether a connection alone proves nothing, because a proxy accepts it.
     is_proxied: bool,
 }
@@ -64,6 +64,15 @@ enum Protocol {
     Tcp,
     /// Passes if the program answers SERVING for a service. The empty name means the whole server.
     Grpc { service: String },
+}
+
+/// A connection to the program.
+struct Connection {
+    stream: ClientStream,
+    /// Whether TLS has chosen HTTP/2.
+    is_http2: bool,
+    /// The certificate of the program, if it was verified.
+    certificate: Option<Certificate>,
 }
 
 impl Port {
@@ -102,22 +111,23 @@ impl Check {
     }
 
     /// Reads `text`. If it has no address, the check uses `registered`, the address that callers
-    /// connect to. `own` is the certificate of an instance that serves TLS.
+    /// connect to. `credentials` is the certificate of an instance that serves TLS.
     ///
     /// # Errors
     /// The text is not valid. The message has the reason and the valid forms.
     pub(crate) fn parse(
         text: &str,
         registered: &str,
-        own: Option<&Credentials>,
+        credentials: Option<&Credentials>,
     ) -> Result<Self, String> {
         let wrong = |why: &str| Err(format!("--check {text:?}: {why}; {FORMS}"));
         let url = match text {
             "tcp" | "grpc" => format!("{text}://{registered}"),
             _ if !text.starts_with('/') => text.to_owned(),
-            path if own.is_some() => format!("https://{registered}{path}"),
+            path if credentials.is_some() => format!("https://{registered}{path}"),
             path => format!("http://{registered}{path}"),
         };
+
         let Ok(uri) = url.parse::<Uri>() else {
             return wrong("it cannot be read");
         };
@@ -127,12 +137,14 @@ impl Check {
         if authority.as_str().contains('@') {
             return wrong("it has a user name");
         }
+
         let port = match (uri.port_u16(), uri.scheme_str()) {
             (Some(port), _) if port > 0 => port,
             (None, Some("http")) if authority.as_str() == authority.host() => HTTP_PORT,
             (None, Some("https")) if authority.as_str() == authority.host() => HTTPS_PORT,
             _ => return wrong("it has no port"),
         };
+
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         let (protocol, uses_tls) = match uri.scheme_str() {
             Some(scheme @ ("http" | "https")) => {
@@ -143,15 +155,16 @@ impl Check {
             Some("tcp") => return wrong("a tcp check has no path"),
             Some("grpc") => {
                 let service = path.trim_start_matches('/').to_owned();
-                (Protocol::Grpc { service }, own.is_some())
+                (Protocol::Grpc { service }, credentials.is_some())
             }
             _ => return wrong("there is no such check"),
         };
+
         Ok(Self {
             protocol,
             address: format!("{}:{port}", authority.host()),
             uses_tls,
-            own: own.cloned(),
+            credentials: credentials.cloned(),
             is_proxied: false,
         })
     }
@@ -159,11 +172,11 @@ impl Check {
     /// Returns a check of the certificate at `registered`, if the instance serves TLS and this
     /// check does not use it.
     pub(crate) fn handshake(&self, registered: &str) -> Option<Self> {
-        (self.own.is_some() && !self.uses_tls).then(|| Self {
+        (self.credentials.is_some() && !self.uses_tls).then(|| Self {
             protocol: Protocol::Tcp,
             address: registered.to_owned(),
             uses_tls: true,
-            own: self.own.clone(),
+            credentials: self.credentials.clone(),
             is_proxied: false,
         })
     }
@@ -173,16 +186,20 @@ impl Check {
     /// # Errors
     /// The reason why the check did not pass.
     pub(crate) async fn ask(&self, within: Duration) -> Result<Option<Certificate>, String> {
-        let answered = timeout(within, self.exchange()).await;
-        let late = |_| Err(format!("no answer within {}", format_duration(within)));
-        answered
-            .unwrap_or_else(late)
-            .map_err(|reason| format!("{self}: {reason}"))
+        let answer = match timeout(within, self.exchange()).await {
+            Ok(answer) => answer,
+            Err(_) => Err(format!("no answer within {}", format_duration(within))),
+        };
+        answer.map_err(|reason| format!("{self}: {reason}"))
     }
 
     async fn exchange(&self) -> Result<Option<Certificate>, String> {
-        let connected = self.connect().await;
-        let (mut stream, is_http2, certificate) = connected.map_err(|error| error_text(&error))?;
+        let Connection {
+            mut stream,
+            is_http2,
+            certificate,
+        } = self.connect().await.map_err(|error| error_text(&error))?;
+
         match &self.protocol {
             Protocol::Tcp if self.is_proxied && !stays_open(&mut stream).await => {
                 return Err("the proxy at this port has closed the connection".to_owned());
@@ -195,12 +212,16 @@ impl Check {
         Ok(certificate)
     }
 
-    /// Returns the connection, whether TLS has chosen HTTP/2, and the verified certificate.
-    async fn connect(&self) -> Result<(ClientStream, bool, Option<Certificate>), ConnectError> {
+    async fn connect(&self) -> Result<Connection, ConnectError> {
         let stream = TcpStream::connect(&self.address).await?;
         if !self.uses_tls {
-            return Ok((Either::Right(stream), false, None));
+            return Ok(Connection {
+                stream: Either::Right(stream),
+                is_http2: false,
+                certificate: None,
+            });
         }
+
         stream.set_nodelay(true)?;
         let (host, _) = self.address.rsplit_once(':').unwrap_or_default();
         let protocols: &[&str] = match self.protocol {
@@ -208,12 +229,12 @@ impl Check {
             Protocol::Grpc { .. } => &["h2"],
             Protocol::Tcp => &[],
         };
-        let probe = probe::connect(stream, host, self.own.as_ref(), protocols).await?;
-        Ok((
-            Either::Left(probe.stream),
-            probe.is_http2,
-            probe.certificate,
-        ))
+        let probe = probe::connect(stream, host, self.credentials.as_ref(), protocols).await?;
+        Ok(Connection {
+            stream: Either::Left(probe.stream),
+            is_http2: probe.is_http2,
+            certificate: probe.certificate,
+        })
     }
 }
 
@@ -223,19 +244,21 @@ async fn ask_http(
     address: &str,
     path: &str,
 ) -> Result<(), String> {
-    let request = if is_http2 {
+    let builder = if is_http2 {
         Request::get(format!("https://{address}{path}"))
     } else {
         Request::get(path)
             .header(header::HOST, address)
             .header(header::CONNECTION, "close")
     };
-    let request = request
+    let request = builder
         .header(header::USER_AGENT, "trimtab-run")
         .body(Empty::new())
         .map_err(|error| error.to_string())?;
-    let status = send(TokioIo::new(stream), is_http2, request).await;
-    let status = status.map_err(|error| innermost(&error))?;
+
+    let status = send(TokioIo::new(stream), is_http2, request)
+        .await
+        .map_err(|error| innermost(&error))?;
     if status.is_success() || status.is_redirection() {
         Ok(())
     } else {
@@ -277,8 +300,11 @@ async fn ask_grpc(stream: ClientStream, address: &str, service: &str) -> Result<
     let mut stream = Some(TokioIo::new(stream));
     let closed = || io::Error::other("the program closed the connection");
     let connector = service_fn(move |_: Uri| ready(stream.take().ok_or_else(closed)));
-    let channel = endpoint.connect_with_connector(connector).await;
-    let channel = channel.map_err(|error| innermost(&error))?;
+    let channel = endpoint
+        .connect_with_connector(connector)
+        .await
+        .map_err(|error| innermost(&error))?;
+
     let request = HealthCheckRequest {
         service: service.to_owned(),
     };

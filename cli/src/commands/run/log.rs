@@ -33,6 +33,7 @@ impl Log {
             }
             event => event.to_string(),
         };
+
         if output.is_json() {
             let line = json!({
                 "event": event.name(),

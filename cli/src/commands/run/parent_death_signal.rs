@@ -48,13 +48,18 @@ pub(crate) fn become_program() -> process::ExitCode {
 
 fn exec(arguments: &mut ArgsOs) -> io::Result<Infallible> {
     let mut next = || arguments.next().ok_or(io::ErrorKind::InvalidInput);
-    let (_, _, parent) = (next()?, next()?, next()?);
-    let (program, name) = (next()?, next()?);
+    let _binary = next()?;
+    let _verb = next()?;
+    let parent = next()?;
+    let program = next()?;
+    let name = next()?;
+
     set_parent_process_death_signal(Some(Signal::KILL))?;
     // The parent may have died before the signal was requested.
     let parent = parent.to_str().and_then(|parent| parent.parse().ok());
     if getppid() != parent.and_then(Pid::from_raw) {
         return Err(io::Error::other("the supervisor has died"));
     }
+
     Err(Command::new(program).arg0(name).args(arguments).exec())
 }

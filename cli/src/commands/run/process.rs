@@ -71,10 +71,13 @@ impl Program {
         // Process 1 of a container may not reap orphans. They would stay in the process group.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
+
         let child = self.command().process_group(0).spawn()?;
-        // `reap` reaps the program, and orphans.
-        let id = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-        let id = id.ok_or_else(|| io::Error::other("it has no process id"))?;
+        // Only the id is kept, because `Process::reap` waits for the program and for orphans.
+        let id = i32::try_from(child.id())
+            .ok()
+            .and_then(Pid::from_raw)
+            .ok_or_else(|| io::Error::other("it has no process id"))?;
         Ok(Process {
             id,
             exit: None,
@@ -115,6 +118,7 @@ fn find(name: &OsStr) -> Result<PathBuf, CliError> {
             .map(|directory| directory.join(as_path))
             .collect()
     };
+
     let mut found = candidates.into_iter().filter(|path| path.is_file());
     let first = found.next().ok_or_else(|| {
         let message = format!("there is no program {}", as_path.display());
@@ -172,6 +176,7 @@ impl Process {
                 self.exit = exit(status);
             }
         }
+
         let exit = self.exit?;
         if self.is_stopping && test_kill_process_group(self.id).is_ok() {
             return None;

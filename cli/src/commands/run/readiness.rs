@@ -36,6 +36,7 @@ impl Readiness {
             self.contrary = 0;
             return false;
         }
+
         self.contrary += 1;
         let enough = if self.is_ready {
             thresholds.unready_after

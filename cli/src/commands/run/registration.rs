@@ -11,15 +11,15 @@ use crate::commands::run::ending::Rejection;
 use crate::commands::run::event::{DesiredStatus, RegistryEvent};
 
 /// The time limit of one attempt to register.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bounds of the wait between attempts. It doubles after each failed attempt.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MOST: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// How long an attempt to register may continue after the desired status has changed. Its result is
 /// needed to undo it.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The task that manages the registration of one instance.
 pub(crate) struct RegistrationTask {
@@ -73,7 +73,7 @@ impl RegistrationTask {
         events: mpsc::Sender<RegistryEvent>,
     ) -> Self {
         Self {
-            instance: instance.startup_timeout(ATTEMPT),
+            instance: instance.startup_timeout(ATTEMPT_TIMEOUT),
             drain_within,
             desired,
             events,
@@ -106,21 +106,22 @@ impl RegistrationTask {
                 self.drain().await;
                 true
             }
-            DesiredStatus::Ready => self.set(Readiness::Ready, String::new()).await,
-            DesiredStatus::Unready(reason) => self.set(Readiness::Starting, reason).await,
+            DesiredStatus::Ready => self.set_readiness(Readiness::Ready, String::new()).await,
+            DesiredStatus::Unready(reason) => self.set_readiness(Readiness::Starting, reason).await,
         }
     }
 
     /// Waits for another desired status, an event, or the next attempt. Returns false if the task
     /// must end.
     async fn wait(&mut self, is_done: bool) -> bool {
-        // Random, because many programs may wait for the same registry.
+        // The pause is random, because many programs may wait for the same registry.
         let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));
         self.pause = if is_done {
             PAUSE_FIRST
         } else {
-            (self.pause * 2).min(PAUSE_MOST)
+            (self.pause * 2).min(PAUSE_MAX)
         };
+
         let registered = &mut self.registered;
         let event = async {
             match registered {
@@ -136,6 +137,7 @@ impl RegistrationTask {
         true
     }
 
+    /// Makes one attempt to register. Returns false if it must be tried again.
     async fn register(&mut self, readiness: Readiness) -> bool {
         let is_ready = readiness == Readiness::Ready;
         let (instance, event) = if is_ready {
@@ -143,6 +145,7 @@ impl RegistrationTask {
         } else {
             (self.instance.clone().starting(), RegistryEvent::Announced)
         };
+
         let start = instance.start();
         tokio::pin!(start);
         let started = tokio::select! {
@@ -150,9 +153,10 @@ impl RegistrationTask {
             _ = self.desired.changed() => {
                 // The new status is applied next.
                 self.desired.mark_changed();
-                timeout(SETTLE, start).await.ok()
+                timeout(SETTLE_TIMEOUT, start).await.ok()
             }
         };
+
         match started {
             Some(Ok(registration)) => {
                 self.registered = Some(Registered {
@@ -171,6 +175,7 @@ impl RegistrationTask {
         true
     }
 
+    /// Reports a failed registration. Returns true for a rejection, which is not tried again.
     async fn not_registered(&self, error: Error) -> bool {
         let rejection = match error {
             Error::Refused(reason) => Rejection::Refused(reason.message),
@@ -185,7 +190,9 @@ impl RegistrationTask {
         true
     }
 
-    async fn set(&mut self, readiness: Readiness, reason: String) -> bool {
+    /// Registers the instance if necessary, and sends its readiness. Returns false if this must be
+    /// tried again.
+    async fn set_readiness(&mut self, readiness: Readiness, reason: String) -> bool {
         if self.registered.is_none() && !self.register(readiness).await {
             return false;
         }
@@ -195,12 +202,14 @@ impl RegistrationTask {
         if registered.readiness == Some(readiness) && registered.reason == reason {
             return true;
         }
+
         registered.readiness = None;
         let sent = if readiness == Readiness::Ready {
             registered.registration.set_readiness(readiness).await
         } else {
             registered.registration.set_not_ready(&reason).await
         };
+
         match sent {
             Ok(()) => {
                 registered.reason = reason;
@@ -222,6 +231,7 @@ impl RegistrationTask {
         let Some(registered) = &self.registered else {
             return self.send(RegistryEvent::Drained(Ok(Vec::new()))).await;
         };
+
         let drained = tokio::select! {
             drained = registered.registration.stop_traffic(self.drain_within) => drained,
             _ = self.desired.changed() => {
@@ -230,13 +240,13 @@ impl RegistrationTask {
                 return;
             }
         };
+
         let laggards = match drained {
             Ok(drained) if !drained.complete && drained.laggards.is_empty() => {
                 Err("some callers may not be connected to the registry".to_owned())
             }
-            drained => drained
-                .map(|drained| drained.laggards)
-                .map_err(|error| error.to_string()),
+            Ok(drained) => Ok(drained.laggards),
+            Err(error) => Err(error.to_string()),
         };
         self.send(RegistryEvent::Drained(laggards)).await;
     }

@@ -123,6 +123,7 @@ impl Supervisor {
         if self.state == State::Ended {
             return VecDeque::new();
         }
+
         match input {
             Input::Started(process) => self.started(process),
             Input::NotStarted(reason) => self.not_started(now, reason),
@@ -134,6 +135,7 @@ impl Supervisor {
             Input::Registry(event) => self.registry_event(now, event),
             Input::Tick => {}
         }
+
         self.pass_time(now);
         std::mem::take(&mut self.effects)
     }
@@ -151,12 +153,14 @@ impl Supervisor {
         deadline.into_iter().chain(self.check_at).min()
     }
 
+    /// Starts a check that is due, and handles the deadline of the current state.
     fn pass_time(&mut self, now: Moment) {
         if self.check_at.is_some_and(|due| due <= now) {
             self.check_at = None;
             self.checked_at = now;
             self.effects.push_back(Effect::Check);
         }
+
         match self.state.clone() {
             State::Starting { until } if until <= now => self.stop(now, StopReason::NotReady),
             State::Draining { until } if until + DRAIN_ANSWER_WITHIN <= now => {
@@ -199,6 +203,7 @@ impl Supervisor {
         if let Err(reason) = result {
             self.last_failure = Some(reason);
         }
+
         let interval = match self.state {
             State::Starting { .. } if passed => {
                 self.serve(now);
@@ -215,6 +220,7 @@ impl Supervisor {
             _ => return,
         };
         self.check_at = Some(now.max(self.checked_at + interval));
+
         if let DesiredStatus::Unready(reported) = &self.desired
             && self.last_failure.as_ref() != Some(reported)
             && now >= self.next_reason_at
@@ -255,6 +261,7 @@ impl Supervisor {
         self.set_desired(DesiredStatus::Ready);
     }
 
+    /// Counts a check of a program that serves, and reports a change of its readiness.
     fn judge(&mut self, now: Moment, passed: bool) {
         if !self.readiness.take(passed, self.rules.thresholds) {
             return;
@@ -284,6 +291,7 @@ impl Supervisor {
         }
     }
 
+    /// Begins an orderly end. A program that serves is drained first.
     fn wind_up(&mut self, now: Moment, reason: StopReason) {
         match self.state {
             State::Starting { .. } => self.stop(now, reason),
@@ -368,12 +376,14 @@ impl Supervisor {
         let State::Draining { until } = self.state else {
             return;
         };
+
         let is_acked = result.as_ref().is_ok_and(Vec::is_empty);
         match result {
             Ok(_) if is_acked => {}
             Ok(callers) => self.log(LogEvent::NotAcked { callers }),
             Err(reason) => self.log(LogEvent::NotDrained { reason }),
         }
+
         if until <= now && !is_acked {
             return self.end_drain(now);
         }
@@ -390,6 +400,7 @@ impl Supervisor {
         let State::Finishing { is_acked, open, .. } = &mut self.state else {
             return;
         };
+
         let reason = match result {
             Ok(0) => {
                 if *is_acked {
@@ -401,6 +412,7 @@ impl Supervisor {
             Ok(count) => format!("{count} connections are open"),
             Err(reason) => format!("its connections cannot be seen: {reason}"),
         };
+
         if open.replace(reason.clone()).is_none() {
             self.log(LogEvent::CallsOpen { reason });
         }
@@ -412,9 +424,11 @@ impl Supervisor {
     }
 
     fn left(&mut self, result: Result<(), String>) {
-        if !std::mem::take(&mut self.may_be_registered) {
+        if !self.may_be_registered {
             return;
         }
+        self.may_be_registered = false;
+
         self.log(match result {
             Ok(()) => LogEvent::Deregistered,
             Err(reason) => LogEvent::NotDeregistered { reason },
@@ -429,6 +443,7 @@ impl Supervisor {
             return;
         }
         self.log(LogEvent::Exited { exit });
+
         let ending = match (&self.stop_reason, &self.rejection) {
             (Some(StopReason::Rejected), Some(rejection)) => Ending::Rejected(rejection.clone()),
             (Some(StopReason::NotReady), _) => {
@@ -440,7 +455,7 @@ impl Supervisor {
         self.leave(now, ending);
     }
 
-    /// Call it when the program no longer runs.
+    /// Deregisters the instance, after its program has ended or has failed to start.
     fn leave(&mut self, now: Moment, ending: Ending) {
         self.check_at = None;
         if self.desired != DesiredStatus::Absent {
@@ -449,6 +464,7 @@ impl Supervisor {
                 _ => DesiredStatus::Absent,
             });
         }
+
         if self.may_be_registered {
             self.state = State::Leaving {
                 until: now + LEAVE_WITHIN,

@@ -79,6 +79,7 @@ impl XdsRelay {
         {
             return Ok(None);
         }
+
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let replicas = Replicas {
@@ -100,7 +101,8 @@ impl XdsRelay {
     }
 }
 
-/// If no replica answers, the connection of the client is closed. It then retries with a backoff.
+/// Relays each connection to a replica. If no replica answers, the connection of the client is
+/// closed, and the client retries with a backoff.
 async fn serve(listener: TcpListener, mut replicas: Replicas) {
     let mut connections = JoinSet::new();
     loop {
@@ -109,6 +111,7 @@ async fn serve(listener: TcpListener, mut replicas: Replicas) {
             continue;
         };
         while connections.try_join_next().is_some() {}
+
         if replicas.may_be_used_by(&client).await
             && let Some(mut replica) = replicas.connect().await
         {
@@ -134,10 +137,16 @@ impl Replicas {
         if let Some(stream) = self.connect_to_known().await {
             return Some(stream);
         }
-        let replicas = self.admin.cluster_status().await.ok()?.replicas.into_iter();
-        let addresses = replicas.map(|replica| replica.xds_address);
-        self.addresses = addresses.filter(|address| !address.is_empty()).collect();
-        if self.addresses.is_empty() && !std::mem::replace(&mut self.has_warned, true) {
+
+        let status = self.admin.cluster_status().await.ok()?;
+        self.addresses = status
+            .replicas
+            .into_iter()
+            .map(|replica| replica.xds_address)
+            .filter(|address| !address.is_empty())
+            .collect();
+        if self.addresses.is_empty() && !self.has_warned {
+            self.has_warned = true;
             self.output.warn(
                 "the program calls an xds: target, but no replica serves xDS. Start the replicas \
                  with --xds IP:PORT",
@@ -147,8 +156,8 @@ impl Replicas {
     }
 
     async fn connect_to_known(&mut self) -> Option<ClientStream> {
-        self.addresses.shuffle(&mut rand::rng());
         // A replica that hangs still accepts connections, so each attempt begins at a random one.
+        self.addresses.shuffle(&mut rand::rng());
         for address in &self.addresses {
             if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {
                 return Some(stream);
@@ -165,6 +174,7 @@ impl Replicas {
                 .with_time(KEEPALIVE)
                 .with_interval(KEEPALIVE),
         )?;
+
         let Some(credentials) = &self.credentials else {
             return Ok(Either::Right(stream));
         };

@@ -88,12 +88,14 @@ impl Described {
             SnapshotFileSource::DamagedDirectory => "damaged_directory",
             SnapshotFileSource::Unspecified => "unknown",
         };
+
         let members = state.membership.iter().map(|(id, member)| Member {
             id,
             address: member.address.clone(),
         });
         let counts = summarize(&state.registry);
         let applied = state.registry.applied();
+
         Self {
             path,
             source,
@@ -118,7 +120,9 @@ impl Described {
     /// Returns warnings about changes that may be missing, or that may be present without a
     /// confirmation.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let damage = (self.damage.iter())
+        let damage = self
+            .damage
+            .iter()
             .map(|damage| format!("{damage}: no replica starts from this directory"));
         let state = match (self.source, self.unconfirmed_entries) {
             ("damaged_directory", _) => vec![format!(
@@ -151,6 +155,7 @@ impl Described {
         let mut line = |name: &str, value: &str| {
             let _ = writeln!(text, "{name:<14}{value}");
         };
+
         let what = match self.source {
             "quorum" => "snapshot of a running registry, confirmed by a quorum",
             "replica" => "snapshot of a running replica without a quorum",
@@ -163,6 +168,7 @@ impl Described {
         line("replica", &self.replica.to_string());
         let last = format!("index {}, term {}", self.index, self.term);
         line("last entry", &last);
+
         if let Some(commit) = self.commit_index {
             line(
                 "committed",
@@ -178,8 +184,10 @@ impl Described {
         if let Some(bytes) = self.bytes {
             line("size", &format!("{} bytes", format_count(bytes)));
         }
-        let members = self.members.iter();
-        let members: Vec<String> = members
+
+        let members: Vec<String> = self
+            .members
+            .iter()
             .map(|member| format!("{}={}", member.id, member.address))
             .collect();
         let members = members.join(", ");
@@ -188,6 +196,7 @@ impl Described {
             Some(index) => line("members", &format!("{members} (as of index {index})")),
             None => line("members", &members),
         }
+
         line("contents", &self.contents());
         text
     }

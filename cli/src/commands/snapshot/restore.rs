@@ -77,6 +77,7 @@ struct Restored {
 pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     check_address("--advertise", &args.advertise)
         .map_err(|error| CliError::new(ExitCode::InvalidArgument, error.to_string()))?;
+
     let snapshot = read_file(&args.file)?;
     let described = Described::file(args.file.display().to_string(), &snapshot);
     let Summary {
@@ -84,6 +85,7 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
         groups,
         instances,
     } = summarize(&snapshot.state.registry);
+
     let plan = RestoreOptions {
         replica_id: args.id,
         advertise: args.advertise.clone(),
@@ -92,6 +94,7 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     };
     let founded = restore(snapshot, &args.data_dir, &plan).map_err(failure)?;
     output.warnings(&described.warnings());
+
     let restored = Restored {
         data_dir: args.data_dir.display().to_string(),
         cluster_id: format!("{:016x}", founded.identity.cluster_id),
@@ -111,6 +114,7 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
             restored.revision
         )
     })?;
+
     output.note(&format!(
         "start it: trimtab serve --id {} --advertise {} --data-dir {}",
         restored.replica, args.advertise, restored.data_dir

@@ -67,8 +67,10 @@ pub(super) async fn run(args: &SaveArgs, context: &Context) -> Result<(), CliErr
             None
         }
     };
+
     let is_stdout = target.is_stdout();
     let written = target.finish().map_err(failure)?;
+
     let described =
         Described::file(args.file.display().to_string(), &written).with_damage(damage.as_ref());
     context.output.warnings(&described.warnings());
@@ -98,18 +100,18 @@ fn from_directory(
     allow_stale: bool,
     target: &mut Target,
 ) -> Result<Option<Damage>, CliError> {
-    let known = if allow_stale {
-        StoppedReplica::read_up_to_damage(directory)
+    let replica = if allow_stale {
+        StoppedReplica::read_up_to_damage(directory).map_err(failure)?
     } else {
-        StoppedReplica::read(directory)
+        StoppedReplica::read(directory).map_err(failure)?
     };
-    let known = known.map_err(failure)?;
-    let header = known.header(now_ms());
-    let state = encode_state(&known.state.membership, &known.state.registry);
+
+    let header = replica.header(now_ms());
+    let state = encode_state(&replica.state.membership, &replica.state.registry);
     for chunk in format::encode(&header, state) {
         target.write(&chunk)?;
     }
-    Ok(known.damage)
+    Ok(replica.damage)
 }
 
 /// The current time, in milliseconds since 1970. It is only information for people.

@@ -65,8 +65,11 @@ impl Target {
             Self::Stream { path, content } => {
                 let name = path.as_deref().unwrap_or(Path::new("stdout"));
                 let checked = SnapshotFile::read_from(&content[..], content.len() as u64, name)?;
+
                 let written = match &path {
-                    Some(path) => (File::options().write(true).open(path))
+                    Some(path) => File::options()
+                        .write(true)
+                        .open(path)
                         .and_then(|mut stream| stream.write_all(&content)),
                     None => {
                         let mut stdout = io::stdout().lock();
@@ -91,8 +94,10 @@ fn is_stdout(file: &Metadata) -> bool {
     use std::os::fd::AsFd as _;
     use std::os::unix::fs::MetadataExt as _;
 
-    let stdout = io::stdout().as_fd().try_clone_to_owned();
-    let stdout = stdout.and_then(|stdout| File::from(stdout).metadata());
+    let stdout = io::stdout()
+        .as_fd()
+        .try_clone_to_owned()
+        .and_then(|descriptor| File::from(descriptor).metadata());
     stdout.is_ok_and(|stdout| (stdout.dev(), stdout.ino()) == (file.dev(), file.ino()))
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use trimtab_proto::urgency::sort_by_urgency;
-use trimtab_proto::v1::{Alarm, DescribeAllResponse, Rollout, ServiceHealth};
+use trimtab_proto::v1::{Alarm, DescribeAllResponse, DescribeResponse, Rollout, ServiceHealth};
 
 use super::service::{latency_cell, ready_cell};
 use super::{HIDDEN_AFTER, callers_cell, error_cell, rate_cell, rollout_line};
@@ -30,7 +30,7 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    pub(super) fn of(mut overview: DescribeAllResponse, all: bool) -> Self {
+    pub(super) fn new(mut overview: DescribeAllResponse, all: bool) -> Self {
         let services = &mut overview.services;
         let count = services.len();
         services.retain(|status| all || status.gone_for() < Some(HIDDEN_AFTER));
@@ -41,39 +41,25 @@ impl Listing {
 
     /// The alarms of the registry and of the listed services.
     pub(super) fn alarms(&self) -> impl Iterator<Item = &Alarm> {
-        let services = self.overview.services.iter();
-        let of_services = services.flat_map(|status| &status.alarms);
-        self.overview.alarms.iter().chain(of_services)
+        let service_alarms = self
+            .overview
+            .services
+            .iter()
+            .flat_map(|status| &status.alarms);
+        self.overview.alarms.iter().chain(service_alarms)
     }
 
     pub(super) fn text(&self) -> String {
         let mut text = alarm::list(&self.overview.alarms);
+
         let rendered = self.table().render();
         let mut lines = rendered.split_inclusive('\n');
         text.extend(lines.next());
         for (line, status) in lines.zip(&self.overview.services) {
             text.push_str(line);
-            let rollout = status.rollout.as_ref().filter(|rollout| is_recent(rollout));
-            text.extend(rollout.map(|rollout| rollout_line("  ", rollout)));
-
-            // The row of a symptom has its failures, and is below the alarm of its cause.
-            let alarms: Vec<_> = status
-                .alarms
-                .iter()
-                .filter(|alarm| alarm.likely_cause.is_empty())
-                .collect();
-            text.extend(
-                alarms
-                    .iter()
-                    .take(ALARMS_SHOWN)
-                    .map(|alarm| alarm::text("  ", alarm)),
-            );
-            if alarms.len() > ALARMS_SHOWN {
-                let more = format!("{} more:", alarms.len() - ALARMS_SHOWN);
-                let command = format!("trimtab status {}", status.service);
-                text.push_str(&with_command("  and", PLAIN, &more, &command));
-            }
+            text.push_str(&lines_below_row(status));
         }
+
         text.push_str(&self.lost_groups());
         if self.hidden > 0 {
             let hidden = format_count(self.hidden as u64);
@@ -101,21 +87,22 @@ impl Listing {
                 .map_or("none yet".to_owned(), route_line);
             let indent = status.likely_cause().map_or("", |_| "└ ");
             let totals = status.totals.unwrap_or_default();
+            let latency = totals
+                .latency_mean
+                .as_ref()
+                .and_then(trimtab_proto::duration::parse);
+
             table.row([
                 Cell::styled(format!("{indent}{}", status.service), style),
                 route.into(),
                 ready_cell(totals.ready, totals.instances, status.gone_for()),
                 rate_cell(totals.calls, status.window()),
                 error_cell(totals.calls, totals.errors),
-                latency_cell(
-                    totals
-                        .latency_mean
-                        .as_ref()
-                        .and_then(trimtab_proto::duration::parse),
-                ),
+                latency_cell(latency),
                 callers_cell(status.callers_confirmed, status.callers),
             ]);
         }
+
         table.fit(1, 12);
         table.fit(0, 12);
         table
@@ -123,13 +110,19 @@ impl Listing {
 
     /// Names the services whose route must be changed, for example after a restore.
     fn lost_groups(&self) -> String {
-        let lost = self.overview.services.iter().filter(|status| {
-            status.gone_for.is_none() && status.groups.iter().any(|group| group.is_lost)
-        });
-        let lost: Vec<&str> = lost.map(|status| status.service.as_str()).collect();
+        let lost: Vec<&str> = self
+            .overview
+            .services
+            .iter()
+            .filter(|status| {
+                status.gone_for.is_none() && status.groups.iter().any(|group| group.is_lost)
+            })
+            .map(|status| status.service.as_str())
+            .collect();
         if lost.is_empty() {
             return String::new();
         }
+
         let text = format!(
             "services whose route names a group without a ready instance: {}. To see which groups \
              can replace them:",
@@ -137,6 +130,32 @@ impl Listing {
         );
         with_command("note:", NOTICE, &text, "trimtab reroute --dry-run")
     }
+}
+
+/// Shows the recent rollout of a service, and its first alarms.
+fn lines_below_row(status: &DescribeResponse) -> String {
+    let mut text = String::new();
+    if let Some(rollout) = &status.rollout
+        && is_recent(rollout)
+    {
+        text.push_str(&rollout_line("  ", rollout));
+    }
+
+    // The alarm of a symptom is left out. Its row shows the failures, below the alarm of its cause.
+    let alarms: Vec<_> = status
+        .alarms
+        .iter()
+        .filter(|alarm| alarm.likely_cause.is_empty())
+        .collect();
+    for alarm in alarms.iter().take(ALARMS_SHOWN) {
+        text.push_str(&alarm::text("  ", alarm));
+    }
+    if alarms.len() > ALARMS_SHOWN {
+        let more = format!("{} more:", alarms.len() - ALARMS_SHOWN);
+        let command = format!("trimtab status {}", status.service);
+        text.push_str(&with_command("  and", PLAIN, &more, &command));
+    }
+    text
 }
 
 fn is_recent(rollout: &Rollout) -> bool {
@@ -159,7 +178,7 @@ mod tests {
             alarms: vec![alarm("replica 3 does not answer")],
             ..DescribeAllResponse::default()
         };
-        let text = Listing::of(overview, all).text();
+        let text = Listing::new(overview, all).text();
         anstream::adapter::strip_str(&text).to_string()
     }
 

@@ -21,9 +21,20 @@ use crate::output::{alarm, route, rules};
 /// The maximum number of instances or statuses in one list.
 const FAILING_SHOWN: usize = 5;
 
-/// `all` also shows groups that have had no instance for more than a day. `uses_tls`: this command
-/// does.
+/// Shows the status of a service. `all` also shows groups that have had no instance for more than a
+/// day. `uses_tls` says whether this command connects with TLS.
 pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> String {
+    header(status)
+        + &groups(status, all)
+        + &statuses(status)
+        + &failing_instances(status)
+        + &not_ready(status)
+        + &drained(status, uses_tls)
+        + &third_party_callers(status, uses_tls)
+}
+
+/// Shows the route, the rollout, the callers and the alarms.
+fn header(status: &DescribeResponse) -> String {
     let route = format!(
         "{}, revision {}, route set by revision {}",
         route_line(status.route()),
@@ -35,6 +46,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
     if let Some(unusual) = route::unusual(status.route()) {
         text.push_str(&wrapped("policy:", PLAIN, &unusual));
     }
+
     if let Some(rollout) = &status.rollout {
         text.push_str(&rollout_line("", rollout));
     }
@@ -43,6 +55,11 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
     for warning in &status.warnings {
         text.push_str(&wrapped("warning:", NOTICE, warning));
     }
+    text
+}
+
+/// Shows the table of the groups, and the notes below it.
+fn groups(status: &DescribeResponse, all: bool) -> String {
     let is_hidden = |group: &&GroupStatus| {
         let is_long_gone = group
             .gone_for()
@@ -50,7 +67,8 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         is_long_gone && group.intended_basis_points == 0 && !all
     };
     let (hidden, shown): (Vec<_>, Vec<_>) = status.groups.iter().partition(is_hidden);
-    text.push_str(&group_table(&shown, status));
+    let mut text = group_table(&shown, status);
+
     if status.no_instance_calls > 0 {
         let note = format!(
             "calls that failed because no instance accepted them, not in the table: {}",
@@ -62,6 +80,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
     for note in route::open_calls(status) {
         text.push_str(&wrapped("note:", NOTICE, &note));
     }
+
     for group in shown {
         if let Some(within) = group.streams_end_within() {
             let note = format!(
@@ -73,16 +92,13 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
             text.push_str(&wrapped("note:", NOTICE, &note));
         }
     }
+
     if !hidden.is_empty() {
         let hidden = format_count(hidden.len() as u64);
         let note = format!("groups without instances for more than a day: {hidden}; see --all");
         text.push_str(&wrapped("note:", FAINT, &note));
     }
-    text + &statuses(status)
-        + &failing_instances(status)
-        + &not_ready(status)
-        + &drained(status, uses_tls)
-        + &third_party_callers(status, uses_tls)
+    text
 }
 
 fn callers(status: &DescribeResponse) -> String {
@@ -94,6 +110,7 @@ fn callers(status: &DescribeResponse) -> String {
             format_count(callers.into())
         ),
     };
+
     let silent = status
         .third_party_callers
         .iter()
@@ -131,6 +148,7 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
         Some(_) => "settling",
         None => NOTHING,
     };
+
     for group in groups {
         let observed = group.observed_basis_points.map(percent);
         table.row([
@@ -145,6 +163,7 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
             latency_cell(group.latency_p99()),
         ]);
     }
+
     table.fit(0, 10);
     table.render()
 }
@@ -155,6 +174,7 @@ fn call_notes(groups: &[&GroupStatus]) -> String {
         let items: Vec<String> = groups.iter().filter_map(|group| item(group)).collect();
         items.join(", ")
     };
+
     let client_errors = list(|group| {
         let percent = group.client_errors as f64 * 100.0 / group.calls.max(1) as f64;
         (group.client_errors > 0).then(|| format!("{} {percent:.2}%", group.name))
@@ -173,6 +193,7 @@ fn call_notes(groups: &[&GroupStatus]) -> String {
         (group.calls > group.errors && group.statuses.is_empty() && !is_known)
             .then(|| group.name.clone())
     });
+
     let notes = [
         ("calls by rule or by name, not in OBSERVED", direct),
         ("client errors, such as 4xx or NOT_FOUND", client_errors),
@@ -180,9 +201,11 @@ fn call_notes(groups: &[&GroupStatus]) -> String {
         ("~ is a mean, estimated from the calls in flight", estimated),
         ("latency is unknown, because callers report none", unknown),
     ];
-    let notes = notes.iter().filter(|(_, groups)| !groups.is_empty());
-    let lines = notes.map(|(what, groups)| wrapped("note:", FAINT, &format!("{what}: {groups}")));
-    lines.collect()
+    notes
+        .iter()
+        .filter(|(_, groups)| !groups.is_empty())
+        .map(|(what, groups)| wrapped("note:", FAINT, &format!("{what}: {groups}")))
+        .collect()
 }
 
 /// Shows, for example, "3/4" or "gone 3 h".
@@ -203,16 +226,18 @@ pub(super) fn ready_cell(ready: u32, instances: u32, gone_for: Option<Duration>)
 
 /// Lists the most frequent methods and statuses of the calls that did not succeed.
 fn statuses(status: &DescribeResponse) -> String {
-    let groups = status.groups.iter();
-    let mut all = Vec::from_iter(
-        groups.flat_map(|group| group.statuses.iter().map(|entry| (&group.name, entry))),
-    );
-    if all.is_empty() {
+    let mut entries: Vec<_> = status
+        .groups
+        .iter()
+        .flat_map(|group| group.statuses.iter().map(|entry| (&group.name, entry)))
+        .collect();
+    if entries.is_empty() {
         return String::new();
     }
-    all.sort_by_key(|(_, entry)| Reverse((entry.is_failure, entry.calls)));
+    entries.sort_by_key(|(_, entry)| Reverse((entry.is_failure, entry.calls)));
+
     let mut table = Table::new(&["METHOD", "GROUP", "STATUS", ">CALLS", ">OF"]);
-    for (group, entry) in all.into_iter().take(FAILING_SHOWN) {
+    for (group, entry) in entries.into_iter().take(FAILING_SHOWN) {
         table.row([
             entry.method.clone().into(),
             group.clone().into(),
@@ -227,12 +252,16 @@ fn statuses(status: &DescribeResponse) -> String {
 
 /// Lists the instances with the most failed calls. The text is empty if no call failed.
 fn failing_instances(status: &DescribeResponse) -> String {
-    let instances = status.instances.iter();
-    let mut failing: Vec<&InstanceDetail> = instances.filter(|detail| detail.errors > 0).collect();
+    let mut failing: Vec<&InstanceDetail> = status
+        .instances
+        .iter()
+        .filter(|detail| detail.errors > 0)
+        .collect();
     if failing.is_empty() {
         return String::new();
     }
     failing.sort_by_key(|detail| Reverse(detail.errors));
+
     let mut table = Table::new(&["FAILING INSTANCE", "GROUP", "ADDRESS", ">ERRORS", "STATUS"]);
     for detail in failing.iter().take(FAILING_SHOWN) {
         table.row([
@@ -247,13 +276,17 @@ fn failing_instances(status: &DescribeResponse) -> String {
     table.render()
 }
 
-/// Says why instances are not ready, and since when. The longest come first.
+/// Says why instances are not ready, and since when. Those that have waited longest come first.
 fn not_ready(status: &DescribeResponse) -> String {
-    let instances = status.instances.iter();
-    let mut all = Vec::from_iter(instances.filter(|detail| detail.not_ready_since.is_some()));
-    all.sort_by_key(|detail| detail.not_ready_since());
+    let mut unready: Vec<_> = status
+        .instances
+        .iter()
+        .filter(|detail| detail.not_ready_since.is_some())
+        .collect();
+    unready.sort_by_key(|detail| detail.not_ready_since());
+
     let mut text = String::new();
-    for detail in all.iter().take(FAILING_SHOWN) {
+    for detail in unready.iter().take(FAILING_SHOWN) {
         let instance = detail.instance();
         let age = detail
             .not_ready_since()
@@ -265,13 +298,14 @@ fn not_ready(status: &DescribeResponse) -> String {
             format_duration(age.unwrap_or_default())
         );
         if !detail.not_ready_reason.is_empty() {
-            // In quotes, because the instance chose the text.
+            // The reason is quoted, because the instance chose its text.
             line += &format!(": {:?}", detail.not_ready_reason);
         }
         text += &wrapped("not ready:", NOTICE, &line);
     }
-    if all.len() > FAILING_SHOWN {
-        let more = format!("{} more; see --output json", all.len() - FAILING_SHOWN);
+
+    if unready.len() > FAILING_SHOWN {
+        let more = format!("{} more; see --output json", unready.len() - FAILING_SHOWN);
         text += &wrapped("not ready:", NOTICE, &more);
     }
     text
@@ -280,7 +314,8 @@ fn not_ready(status: &DescribeResponse) -> String {
 /// Lists the instances that operators drained, with the command that ends the drain.
 fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
     let line = |drain: &DrainedInstance| {
-        let (id, when) = (&drain.instance_id, format_age(drain.at()));
+        let id = &drain.instance_id;
+        let when = format_age(drain.at());
         let author = author(uses_tls, &drain.identity, &drain.actor, &drain.reason);
         let absent = if drain.is_registered {
             ""
@@ -291,6 +326,7 @@ fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
             let left = until.duration_since(SystemTime::now()).unwrap_or_default();
             format!(" Ends in {}.", format_duration(left))
         });
+
         let service = &status.service;
         let text = format!("{id} was drained {when}{author}.{absent}{until} To end it:");
         let undrain = format!("trimtab instance undrain {service} {id}");
@@ -304,6 +340,7 @@ fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
     if status.third_party_callers.is_empty() {
         return String::new();
     }
+
     let mut table = Table::new(&[
         "OTHER CALLERS",
         "NAME",
@@ -330,12 +367,14 @@ fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
             follows,
         ]);
     }
+
     let unnamed = (status.third_party_callers_total as usize)
         .saturating_sub(status.third_party_callers.len());
     let more = match unnamed {
         0 => String::new(),
         more => format!("and {} more\n", format_count(more as u64)),
     };
+
     // With TLS a name ends with its identity, which an operator may need to revoke.
     if !uses_tls {
         table.fit(1, 10);

@@ -48,11 +48,11 @@ pub(super) struct EnvoyArgs {
     static_listener: bool,
     /// A public name of a service, such as shop=www.example.com. With one SERVICE, the name is
     /// enough. Can be given several times
-    #[arg(long = "host", value_name = "[SERVICE=]HOST", value_parser = |text: &str| of_service(text, name))]
+    #[arg(long = "host", value_name = "[SERVICE=]HOST", value_parser = |text: &str| per_service(text, name))]
     hosts: Vec<(Option<String>, String)>,
     /// Answer 504 if the response headers take longer. Can be given several times [default: no
     /// limit]
-    #[arg(long = "response-timeout", value_name = "[SERVICE=]DURATION", value_parser = |text: &str| of_service(text, timeout))]
+    #[arg(long = "response-timeout", value_name = "[SERVICE=]DURATION", value_parser = |text: &str| per_service(text, timeout))]
     response_timeouts: Vec<(Option<String>, Duration)>,
     /// Refuse further connections of callers [default: 50000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -106,6 +106,7 @@ pub(super) fn bootstrap(
     });
     let by_ads = json!({ "resource_api_version": "V3", "ads": {} });
     let wanted = metadata(services, args)?;
+
     let mut bootstrap = json!({
         "node": {
             "id": node.id,
@@ -133,20 +134,24 @@ pub(super) fn bootstrap(
         "static_resources": { "clusters": [registry(REGISTRY, servers, tls)] },
         "overload_manager": { "resource_monitors": [connection_limit(args)] },
     });
+
     if let Some(listen) = args.listen {
-        let part_of = args
-            .gateway
-            .as_ref()
-            .map_or(part_of, |_| Some(call_stats::GATEWAY));
+        let part_of = if args.gateway.is_some() {
+            Some(call_stats::GATEWAY)
+        } else {
+            part_of
+        };
         for (field, value) in call_stats::bootstrap_fields(REPORTS, part_of) {
             bootstrap[field] = value;
         }
+
         let resources = &mut bootstrap["static_resources"];
         resources["clusters"] = json!([registry(REGISTRY, servers, tls), reports(servers, tls)]);
         if args.static_listener {
             resources["listeners"] = json!([listener(listen, args)]);
         }
     }
+
     if let Some(files) = tls {
         bootstrap["node"]["metadata"]["trimtab"]["certificates"] = json!(files.secrets);
     }
@@ -174,6 +179,7 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
         ))
         .hint("add it to the services"));
     }
+
     let mut hosts = BTreeMap::new();
     for (service, host) in &args.hosts {
         let ((Some(service), _) | (None, [service])) = (service, services) else {
@@ -186,26 +192,35 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
             );
         }
     }
-    let timeouts = args
+
+    let timeouts: BTreeMap<_, _> = args
         .response_timeouts
         .iter()
-        .map(|(service, time)| (service.as_deref().unwrap_or("*"), time.as_secs_f64()));
+        .map(|(service, time)| (service.as_deref().unwrap_or("*"), time.as_secs_f64()))
+        .collect();
+    let dynamic_listen = if args.static_listener {
+        None
+    } else {
+        args.listen
+    };
+
     let mut metadata = json!({
         "services": services,
         "namespace": args.gateway,
-        "listen": args.listen.filter(|_| !args.static_listener),
+        "listen": dynamic_listen,
         "ingress_listen": args.ingress_listen,
         "exports_calls": args.listen.is_some(),
         "no_methods": args.no_methods,
         "no_bodies": args.no_bodies,
         "group_names": args.group_names,
         "hosts": hosts,
-        "response_timeouts": BTreeMap::from_iter(timeouts),
+        "response_timeouts": timeouts,
         "keep_bucket_header": args.keep_bucket_header || args.gateway.is_some(),
         "sticky_header": args.sticky_header,
         "sticky_cookie": args.sticky_cookie,
         "trusted_proxies": args.trusted_proxies,
     });
+
     if let Some(fields) = metadata.as_object_mut() {
         fields.retain(|_, value| ![json!(null), json!(false), json!({})].contains(value));
     }
@@ -246,7 +261,7 @@ fn reports(servers: &Servers, tls: Option<&Files>) -> Value {
 }
 
 /// Parses `[SERVICE=]VALUE`.
-fn of_service<T>(
+fn per_service<T>(
     text: &str,
     parse: fn(&str) -> Result<T, String>,
 ) -> Result<(Option<String>, T), String> {
@@ -262,9 +277,11 @@ fn namespace(text: &str) -> Result<String, &'static str> {
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    let timeout = Some(positive_duration(text)?)
-        .filter(|time| (0.001..=86_400.0).contains(&time.as_secs_f64()));
-    timeout.ok_or_else(|| "must be 1ms to 24h".to_owned())
+    let timeout = positive_duration(text)?;
+    if !(0.001..=86_400.0).contains(&timeout.as_secs_f64()) {
+        return Err("must be 1ms to 24h".to_owned());
+    }
+    Ok(timeout)
 }
 
 /// The name of a host, a header or a cookie.
@@ -279,12 +296,13 @@ fn name(text: &str) -> Result<String, String> {
 /// The Envoy cluster of the replicas. If the connection to a replica breaks or gets no answer, the
 /// next stream goes to another replica.
 fn registry(name: &str, servers: &Servers, tls: Option<&Files>) -> Value {
-    let endpoints = servers
+    let endpoints: Vec<Value> = servers
         .0
         .iter()
-        .map(|(host, port)| json!({ "endpoint": { "address": socket_address(host, *port) } }));
-    let endpoints: Vec<Value> = endpoints.collect();
+        .map(|(host, port)| json!({ "endpoint": { "address": socket_address(host, *port) } }))
+        .collect();
     let is_static = servers.0.iter().all(|(host, _)| is_ip(host));
+
     let mut registry = json!({
         "name": name,
         "type": if is_static { "STATIC" } else { "STRICT_DNS" },
@@ -304,6 +322,7 @@ fn registry(name: &str, servers: &Servers, tls: Option<&Files>) -> Value {
             "endpoints": [{ "lb_endpoints": endpoints }],
         },
     });
+
     if let Some(files) = tls {
         registry["transport_socket"] = files.transport_socket(servers);
     }

@@ -14,7 +14,7 @@ pub(super) struct Servers(pub(super) Vec<(String, u16)>);
 
 impl Servers {
     /// Reads the addresses that the replicas report.
-    pub(super) async fn of_replicas(context: &Context) -> Result<Servers, CliError> {
+    pub(super) async fn from_replicas(context: &Context) -> Result<Servers, CliError> {
         let status = context.admin.cluster_status().await?;
         let replicas = status.replicas.iter();
         let silent: Vec<String> = replicas
@@ -22,11 +22,12 @@ impl Servers {
             .filter(|replica| replica.xds_address.is_empty())
             .map(|replica| replica.id.to_string())
             .collect();
-        let told: Vec<String> = replicas
+        let addresses: Vec<String> = replicas
             .map(|replica| replica.xds_address.clone())
             .filter(|address| !address.is_empty())
             .collect();
-        if told.is_empty() {
+
+        if addresses.is_empty() {
             let cause = "no replica answers xDS";
             let hint = "start them with `trimtab serve --xds IP:PORT`, or name them with --servers";
             return Err(CliError::new(ExitCode::Refused, cause).hint(hint));
@@ -37,7 +38,7 @@ impl Servers {
                 silent.join(", ")
             ));
         }
-        Servers::parse(&told)
+        Servers::parse(&addresses)
     }
 
     /// Parses addresses of the form `host:port`.
@@ -70,6 +71,7 @@ impl Servers {
                 format!("dns:///{host}:{port}")
             });
         }
+
         let mut found = BTreeSet::new();
         for (host, port) in &self.0 {
             let addresses = lookup_host((host.as_str(), *port)).await.map_err(|error| {
@@ -86,10 +88,10 @@ impl Servers {
 fn uri(addresses: &BTreeSet<SocketAddr>) -> String {
     // IPv4 addresses are sorted first.
     let is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    let of_family = addresses
+    let same_family = addresses
         .iter()
         .filter(|address| address.is_ipv4() == is_v4);
-    let listed: Vec<String> = of_family.map(ToString::to_string).collect();
+    let listed: Vec<String> = same_family.map(ToString::to_string).collect();
     format!("ipv{}:{}", if is_v4 { 4 } else { 6 }, listed.join(","))
 }
 

@@ -33,9 +33,9 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// `None`: the client connects without TLS. `secrets`: see [`Files::secrets`]. By default that
-    /// of the certificate.
-    pub(super) fn of(
+    /// Reads the certificate of `--tls`. Returns `None` if the client connects without TLS.
+    /// `secrets` is the directory for the secrets of Envoy, by default that of the certificate.
+    pub(super) fn from_flags(
         global: &GlobalArgs,
         secrets: Option<&Path>,
     ) -> Result<Option<Files>, CliError> {
@@ -52,6 +52,7 @@ impl Files {
         let identity = loaded.identity();
         let domain = identity.trust_domain();
         let replica_prefix = RoleMapping::builtin(identity).and(domain);
+
         let path = |name: &str| -> io::Result<String> {
             Ok(absolute(directory.join(name))?.display().to_string())
         };
@@ -64,12 +65,12 @@ impl Files {
         })
     }
 
-    /// For connections of gRPC clients to the registry.
+    /// Returns the settings for connections of gRPC clients to the registry.
     pub(super) fn channel_credentials(&self) -> Value {
         json!({ "type": "tls", "config": self.watched_files() })
     }
 
-    /// For connections of gRPC clients to instances.
+    /// Returns the settings for connections of gRPC clients to instances.
     pub(super) fn certificate_providers(&self) -> Value {
         json!({ PROVIDER: { "plugin_name": "file_watcher", "config": self.watched_files() } })
     }
@@ -92,6 +93,7 @@ impl Files {
             "private_key": { "filename": self.key },
         });
         let ca = json!({ "trusted_ca": { "filename": self.ca } });
+
         for (name, kind, secret) in [
             (CERTIFICATE_SECRET, "tls_certificate", certificate),
             (CA_SECRET, "validation_context", ca),
@@ -124,7 +126,7 @@ impl Files {
         })
     }
 
-    /// For connections of Envoy to the registry.
+    /// Returns the settings for connections of Envoy to the registry.
     pub(super) fn transport_socket(&self, Servers(servers): &Servers) -> Value {
         let names: Vec<Value> = match &self.replica_prefix {
             Some(prefix) => vec![json!({ "san_type": "URI", "matcher": { "prefix": prefix } })],

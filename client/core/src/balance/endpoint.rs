@@ -107,7 +107,7 @@ impl<C: Connection> Endpoint<C> {
             .call_started(&self.id, request, bucket, follows_weights, now)
     }
 
-    /// Records that an attempt is retried that has ended as a failure.
+    /// Records that an attempt is retried after it has already ended as a failure.
     pub fn call_retried(&self) {
         self.group_load.call_retried();
     }
@@ -131,7 +131,7 @@ impl<C: Connection> Endpoint<C> {
     ) {
         let now = call.started + call.latency.unwrap_or_default();
         self.group_load
-            .sample_response(&self.group, call, head, (now, random));
+            .sample_response(&self.group, call, head, now, random);
     }
 
     /// Records the end of a call. Call it once for each call.
@@ -146,14 +146,19 @@ impl<C: Connection> Endpoint<C> {
         if outcome == Outcome::NotSent {
             return false;
         }
+
         let has_response = call.latency.is_some();
         let duration = now.saturating_duration_since(call.started);
         let was_cancelled_late =
-            || outcome == Outcome::Cancelled && !has_response && duration >= self.time_limit(now);
-        let is_suspicious = stats.outliers.record(match outcome {
-            _ if was_cancelled_late() => Outcome::Failure,
-            outcome => outcome,
-        });
+            outcome == Outcome::Cancelled && !has_response && duration >= self.time_limit(now);
+        let outcome_for_ejection = if was_cancelled_late {
+            Outcome::Failure
+        } else {
+            outcome
+        };
+        let is_suspicious = stats.outliers.record(outcome_for_ejection);
+
+        // If the call had a response, `response_started` has recorded its latency.
         let has_failed = matches!(
             outcome,
             Outcome::Failure
@@ -167,17 +172,22 @@ impl<C: Connection> Endpoint<C> {
         } else if outcome.is_answer() && !has_response {
             stats.latency().record(now, duration);
         }
+
         self.group_load.metrics.record(outcome, duration);
         if let Some(metrics) = &self.metrics {
             metrics.record(outcome);
         }
+
         is_suspicious
     }
 
     /// The time after which a cancelled call counts as a failure.
     fn time_limit(&self, now: Instant) -> Duration {
-        let latency = self.stats().latency().get(now, false);
-        let latency = latency.unwrap_or(LATENCY_DEFAULT);
+        let latency = self
+            .stats()
+            .latency()
+            .get(now, false)
+            .unwrap_or(LATENCY_DEFAULT);
         CANCELLED_MIN.max(latency * CANCELLED_LATENCIES)
     }
 }

@@ -81,18 +81,25 @@ impl<T> EndpointGroup<T> {
         rng: &mut impl Rng,
     ) -> Self {
         let name = Arc::clone(&group.name);
-        let hashes = config.balancing == Balancing::ConsistentHash;
-        let hashed = hashes.then(|| group.candidates.iter().map(id_and_capacity).collect());
-        let zones = group
-            .candidates
-            .iter()
-            .map(|candidate| Arc::clone(&candidate.zone));
-        let zones: Vec<Arc<str>> = zones.filter(|_| config.zone.is_some()).collect();
+
+        // The hash table and the zones cover all candidates, including those that take no calls.
+        let uses_hash = config.balancing == Balancing::ConsistentHash;
+        let hashed = uses_hash.then(|| group.candidates.iter().map(id_and_capacity).collect());
+        let zones: Vec<Arc<str>> = match config.zone {
+            Some(_) => group
+                .candidates
+                .iter()
+                .map(|candidate| Arc::clone(&candidate.zone))
+                .collect(),
+            None => Vec::new(),
+        };
+
+        // Slow start is applied after that, so that it puts no group in panic and moves no keys.
         let mut endpoints = group.into_active();
-        // Only now, so that a slow start causes no panic and moves no keys.
         for (_, candidate) in &mut endpoints {
             candidate.capacity *= candidate.slow_start_step;
         }
+
         let weights = match config.zone {
             Some(zone) => LocalityWeights::by_zone(zone, zones.into_iter(), &mut endpoints),
             None => LocalityWeights::by_capacity(&endpoints),
@@ -109,18 +116,21 @@ impl<T> EndpointGroup<T> {
         let local = tier(0, weights.local, &mut state.local);
         let spillover = (!weights.spillover.is_empty())
             .then(|| tier(spillover_from, weights.spillover, &mut state.spillover));
+
         let consistent_hash =
             hashed.map(|all| ConsistentHash::new(all, &endpoints, &mut state.table));
-        let whole: f64 = endpoints
+
+        let total_capacity: f64 = endpoints
             .iter()
             .map(|(_, candidate)| f64::from(candidate.capacity))
             .sum();
-        let average = whole / endpoints.len().max(1) as f64;
+        let average = total_capacity / endpoints.len().max(1) as f64;
         let endpoints = endpoints.into_iter().map(|(_, candidate)| GroupEndpoint {
             relative_capacity: f64::from(candidate.capacity) / average,
             stats: candidate.stats,
             target: candidate.target,
         });
+
         Self {
             name,
             endpoints: endpoints.collect(),
@@ -142,8 +152,10 @@ impl<T> EndpointGroup<T> {
             Some(spillover) if spillover.contains(position) => Locality::Spillover,
             _ => Locality::Unused,
         };
-        let endpoints = self.endpoints.iter().enumerate();
-        endpoints.map(move |(position, endpoint)| (&endpoint.target, locality(position)))
+        self.endpoints
+            .iter()
+            .enumerate()
+            .map(move |(position, endpoint)| (&endpoint.target, locality(position)))
     }
 
     /// Picks an endpoint that is connected, has a free stream and satisfies `accepts`.
@@ -184,6 +196,7 @@ impl<T> EndpointGroup<T> {
         let accepts = |endpoint: &GroupEndpoint<T>| {
             endpoint.stats.is_available() && accepts(&endpoint.target)
         };
+
         let picked = match (&self.consistent_hash, key, &self.spillover) {
             (Some(hash), Some(key), _) => hash
                 .preferences(key)
@@ -194,7 +207,8 @@ impl<T> EndpointGroup<T> {
             }
             _ => self.pick_from(&self.local, accepts, now, rng),
         };
-        picked.or_else(|| self.any(accepts, rng))
+
+        picked.or_else(|| self.pick_any(accepts, rng))
     }
 
     fn pick_from(
@@ -209,9 +223,11 @@ impl<T> EndpointGroup<T> {
                 .get(position)
                 .filter(|endpoint| accepts(endpoint))
         };
+
         if tier.is_round_robin() {
             return (0..TURNS_SKIPPED_MAX).find_map(|_| accepted(tier.next_turn()?));
         }
+
         let (first, second) = tier.sample_two(rng)?;
         match (accepted(first), accepted(second)) {
             (Some(first), Some(second)) => Some(less_loaded(first, second, now)),
@@ -219,7 +235,8 @@ impl<T> EndpointGroup<T> {
         }
     }
 
-    fn any(
+    /// Returns the first accepted endpoint from a random position, whatever its tier or load.
+    fn pick_any(
         &self,
         accepts: impl Fn(&GroupEndpoint<T>) -> bool,
         rng: &mut impl Rng,
@@ -241,12 +258,14 @@ fn less_loaded<'a, T>(
         f64::from(endpoint.stats.in_flight()) / endpoint.relative_capacity + 1.0
     };
     let latency = |endpoint: &GroupEndpoint<T>| endpoint.stats.expected_latency(now);
+
     let slower = match (latency(first), latency(second)) {
         (Some(first), Some(second)) => second.as_secs_f64() / first.as_secs_f64(),
         _ => 1.0,
     };
     let is_similar = (1.0 / LATENCY_TOLERANCE..=LATENCY_TOLERANCE).contains(&slower);
     let slower = if is_similar { 1.0 } else { slower };
+
     if queue(second) * slower < queue(first) {
         second
     } else {

@@ -19,7 +19,7 @@ use crate::balance::picker_state::PickerState;
 use crate::balance::retained_endpoints::RetainedEndpoints;
 use crate::balance::slow_start::SlowStart;
 use crate::balance::subset::{Health, SubsetSelector};
-use crate::balance::unreachable::UnreachableGroups;
+use crate::balance::unreachable::{UnreachableCounter, UnreachableGroups};
 use crate::caller_info::CallerInfo;
 use crate::load_report::Loads;
 use crate::metrics::{CallCounters, EndpointSetMetrics};
@@ -105,15 +105,18 @@ impl<C: Connection> EndpointSet<C> {
         now: Instant,
         connect: impl FnMut(&Arc<str>, Option<&Arc<str>>) -> Arc<C>,
     ) {
-        let is_healthy = |instance: &Instance| is_healthy(&self.endpoints, instance);
         // Each cluster counts its own revisions.
-        let known = if cluster == self.cluster {
+        let known_revision = if cluster == self.cluster {
             self.received.revision
         } else {
             0
         };
-        let reused = view.address_reuse > known;
-        let retained = (self.retained).apply_view(&self.received, &view, reused, is_healthy, now);
+        let reused = view.address_reuse > known_revision;
+
+        let is_healthy = |instance: &Instance| is_healthy(&self.endpoints, instance);
+        let retained = self
+            .retained
+            .apply_view(&self.received, &view, reused, is_healthy, now);
         if retained > 0 {
             tracing::info!(
                 service = &*self.service,
@@ -122,9 +125,11 @@ impl<C: Connection> EndpointSet<C> {
                 "connected instances are not in the newest view, they are kept as a last resort"
             );
         }
+
         self.received = view;
         self.cluster = cluster;
         self.set_endpoints(self.retained.add_to(&self.received), now, connect);
+
         for endpoint in self.endpoints.values() {
             if endpoint.status != InstanceStatus::Retained {
                 endpoint.stats().set_listed(cluster.is_some());
@@ -147,6 +152,7 @@ impl<C: Connection> EndpointSet<C> {
             let view = self.retained.add_to(&self.received);
             self.set_endpoints(view, now, &mut connect);
         }
+
         let has_ejections = self.detect_outliers(now, rng);
         let has_stepped = self.slow_start.advance(now);
         released || has_ejections || has_stepped
@@ -162,54 +168,91 @@ impl<C: Connection> EndpointSet<C> {
 
     /// Builds a picker from the view and the state of the connections.
     pub fn picker(&mut self, now: Instant, rng: &mut impl Rng) -> Picker<Arc<Endpoint<C>>> {
-        let weights = self.view.groups.iter();
-        self.weights = weights
+        let view = Arc::clone(&self.view);
+        let caller = Arc::clone(&self.caller);
+        self.weights = view
+            .groups
+            .iter()
             .map(|group| (Arc::clone(&group.name), group.weight))
             .collect();
-        let groups = self.view.groups.iter().zip(&self.weights);
-        let groups = groups.map(|(group, (name, weight))| CandidateGroup {
-            name: Arc::clone(name),
-            state: group.state,
-            weight: *weight,
-            candidates: self.candidates(group),
-        });
-        let groups = groups.collect();
-        let (view, caller) = (Arc::clone(&self.view), Arc::clone(&self.caller));
-        let (policy, zone) = (&view.policy, &caller.zone);
+
+        let groups = view
+            .groups
+            .iter()
+            .map(|group| CandidateGroup {
+                name: Arc::clone(&group.name),
+                state: group.state,
+                weight: group.weight,
+                candidates: self.candidates(group),
+            })
+            .collect();
+        let prefers_zone = view.policy.prefer_zone && !caller.zone.is_empty();
         let config = PickerConfig {
-            fallback: policy.fallback,
-            balancing: policy.balancing,
-            zone: (policy.prefer_zone && !zone.is_empty()).then_some(zone),
+            fallback: view.policy.fallback,
+            balancing: view.policy.balancing,
+            zone: prefers_zone.then_some(&*caller.zone),
             bucket_order: &view.bucket_order,
         };
-        let picker = Picker::new(groups, &config, &mut self.picker_state, rng);
-        let picker = picker.with_rule_groups(self.rule_pickers(&config, rng));
-        let (mut groups, mut weights) =
-            (picker.fallback().unreachable.clone(), self.weights.clone());
-        // The registry tolerates a drain too, but not in a report that arrives long after it.
-        groups.retain(|group| !view.is_drained(group));
-        weights.sort_by_cached_key(|(group, _)| rank(&view.bucket_order, group));
-        let counter = self
-            .unreachable
-            .update(&groups, &weights, &self.loads, now, rng);
-        let picker = picker.with_unreachable(counter).with_source(PickerSource {
-            view: Arc::clone(&self.view),
+
+        let by_weight = Picker::new(groups, &config, &mut self.picker_state, rng);
+        let rule_pickers = self.rule_pickers(&config, rng);
+        let unreachable = self.unreachable_counter(by_weight.fallback(), now, rng);
+        let source = PickerSource {
+            view: Arc::clone(&view),
             endpoints: self.endpoints.values().map(Arc::clone).collect(),
-        });
-        let is_split = weights.iter().filter(|(_, weight)| *weight > 0).count() > 1;
-        let instances: usize = view.groups.iter().map(|group| group.instances.len()).sum();
-        self.loads
-            .set_counts_instances(is_split && instances <= COUNTED_INSTANCES_MAX);
-        let canary = view.canary.as_ref().filter(|_| is_split);
-        self.loads.set_canary(canary, caller.reads_bodies);
+        };
+        let picker = by_weight
+            .with_rule_groups(rule_pickers)
+            .with_unreachable(unreachable)
+            .with_source(source);
+
+        self.configure_load_reports();
         self.update_metrics(picker.fallback());
         self.log_fallback(picker.fallback());
         picker
     }
 
+    /// Returns the counter for the calls to groups that cannot be reached, if there are any.
+    fn unreachable_counter(
+        &mut self,
+        fallback: &Fallback,
+        now: Instant,
+        rng: &mut impl Rng,
+    ) -> Option<UnreachableCounter> {
+        // The registry tolerates a drain too, but not in a report that arrives long after it.
+        let mut groups = fallback.unreachable.clone();
+        groups.retain(|group| !self.view.is_drained(group));
+
+        let mut weights = self.weights.clone();
+        weights.sort_by_cached_key(|(group, _)| rank(&self.view.bucket_order, group));
+
+        self.unreachable
+            .update(&groups, &weights, &self.loads, now, rng)
+    }
+
+    /// Turns on the details that a rollout needs, while several groups have weight.
+    fn configure_load_reports(&self) {
+        let weighted = self.weights.iter().filter(|(_, weight)| *weight > 0);
+        let is_split = weighted.count() > 1;
+
+        let instances: usize = self
+            .view
+            .groups
+            .iter()
+            .map(|group| group.instances.len())
+            .sum();
+        self.loads
+            .set_counts_instances(is_split && instances <= COUNTED_INSTANCES_MAX);
+
+        let canary = if is_split {
+            self.view.canary.as_ref()
+        } else {
+            None
+        };
+        self.loads.set_canary(canary, self.caller.reads_bodies);
+    }
+
     fn candidates(&self, group: &Group) -> Vec<Candidate<Arc<Endpoint<C>>>> {
-        let instances = group.instances.iter();
-        let instances = instances.filter(|instance| instance.status.takes_calls());
         let candidate = |instance: &Instance| {
             let endpoint = self.endpoints.get(&instance.id)?;
             Some(Candidate {
@@ -224,7 +267,13 @@ impl<C: Connection> EndpointSet<C> {
                 state: endpoint.connection.state(),
             })
         };
-        instances.filter_map(candidate).collect()
+
+        group
+            .instances
+            .iter()
+            .filter(|instance| instance.status.takes_calls())
+            .filter_map(candidate)
+            .collect()
     }
 
     /// Selects the instances of a group to connect to: all instances, or this caller's subset. In
@@ -233,6 +282,7 @@ impl<C: Connection> EndpointSet<C> {
         let Some(size) = self.subset_size(group) else {
             return vec![true; group.instances.len()];
         };
+
         let health = |instance: &Instance| {
             let endpoint = endpoints.get(&instance.id);
             let state = endpoint.map(|endpoint| endpoint.connection.state());
@@ -247,8 +297,10 @@ impl<C: Connection> EndpointSet<C> {
                 (InstanceStatus::Starting, _) => Health::TakesNoCalls,
             }
         };
-        let instances = group.instances.iter();
-        let instances: Vec<_> = instances
+
+        let instances: Vec<_> = group
+            .instances
+            .iter()
             .map(|instance| (&instance.id, health(instance)))
             .collect();
         self.subset.select(size, spare, &instances)
@@ -256,27 +308,39 @@ impl<C: Connection> EndpointSet<C> {
 
     /// The connections of this service that the subsets of its groups leave.
     fn spare_connections(&self) -> usize {
-        let sizes = self.view.groups.iter();
-        let sizes = sizes.map(|group| self.subset_size(group).unwrap_or(group.instances.len()));
+        let sizes = self
+            .view
+            .groups
+            .iter()
+            .map(|group| self.subset_size(group).unwrap_or(group.instances.len()));
         self.caller.connections_max.saturating_sub(sizes.sum())
     }
 
     /// The number of connected instances to have in a group. `None`: all.
     fn subset_size(&self, group: &Group) -> Option<usize> {
-        let of_policy = self.view.policy.subset_size;
-        let of_policy = of_policy.map_or(usize::MAX, |size| size.get() as usize);
+        let policy_max = self
+            .view
+            .policy
+            .subset_size
+            .map_or(usize::MAX, |size| size.get() as usize);
+
         // Groups with more weight have priority.
         let has_priority =
             |other: &&Group| (other.weight, &group.name) > (group.weight, &other.name);
-        let others = self.view.groups.iter().filter(has_priority);
-        let others: usize = others
-            .map(|other| other.instances.len().min(of_policy))
+        let taken: usize = self
+            .view
+            .groups
+            .iter()
+            .filter(has_priority)
+            .map(|other| other.instances.len().min(policy_max))
             .sum();
-        let room = self.caller.connections_max.saturating_sub(others).max(1);
-        let size = of_policy.min(room);
+        let room = self.caller.connections_max.saturating_sub(taken).max(1);
+
+        let size = policy_max.min(room);
         (size < group.instances.len()).then_some(size)
     }
 
+    /// Replaces the endpoints with those of `view`, and closes connections that are not needed.
     fn set_endpoints(
         &mut self,
         view: Arc<View>,
@@ -285,11 +349,13 @@ impl<C: Connection> EndpointSet<C> {
     ) {
         self.slow_start.apply_view(&self.view, &view, now);
         self.view = view;
+
         let mut former = std::mem::take(&mut self.endpoints);
         let mut spare = self.spare_connections();
         for group in &self.view.groups {
             let group_load = self.loads.group(&group.name);
             let selected = self.select(group, &former, &mut spare);
+
             for (instance, is_selected) in group.instances.iter().zip(selected) {
                 // A connection closes after its last call. From that, a draining instance learns
                 // that it may stop.
@@ -305,22 +371,26 @@ impl<C: Connection> EndpointSet<C> {
                     }
                     known => known,
                 };
+
                 let connection = match &known {
                     Some(known) => Arc::clone(&known.connection),
                     None if !is_selected => continue,
                     None => connect(&instance.address, instance.tls_identity.as_ref()),
                 };
+
                 let was_unready = known
                     .as_ref()
                     .is_some_and(|known| known.status != InstanceStatus::Ready);
                 if instance.status == InstanceStatus::Ready && was_unready {
                     connection.retry_now();
                 }
+
                 let same_group = known.filter(|known| known.group == group.name);
                 let metrics = same_group.and_then(|known| known.metrics.clone());
                 let has_metrics = self.caller.instance_metrics;
                 let new_metrics =
-                    || CallCounters::of_instance(&self.service, &group.name, &instance.id);
+                    || CallCounters::for_instance(&self.service, &group.name, &instance.id);
+
                 let endpoint = Endpoint {
                     id: Arc::clone(&instance.id),
                     id_hash: xxh3_64(instance.id.as_bytes()),
@@ -337,6 +407,7 @@ impl<C: Connection> EndpointSet<C> {
                     .insert(Arc::clone(&instance.id), Arc::new(endpoint));
             }
         }
+
         for endpoint in former.into_values() {
             endpoint.connection.close();
         }
@@ -352,11 +423,13 @@ impl<C: Connection> EndpointSet<C> {
                 && endpoint.connection.state() == ConnectionState::Connected,
         });
         let hosts: Vec<Host<'_>> = hosts.collect();
+
         let policy = &self.view.policy.outliers;
         let changes = self.outliers.detect(now, policy, &hosts, rng);
-        changes
-            .iter()
-            .for_each(|change| self.report_ejection(change));
+        for change in &changes {
+            self.report_ejection(change);
+        }
+
         !changes.is_empty()
     }
 }

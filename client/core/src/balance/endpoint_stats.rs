@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::balance::latency::LatencyAverage;
 use crate::balance::outlier_counters::OutlierCounters;
 
-/// State of the connection to an endpoint.
+/// The state of this process's connection to an instance. Only `Connected` takes calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]

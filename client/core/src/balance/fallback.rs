@@ -104,9 +104,13 @@ impl Default for Fallback {
 impl Fallback {
     pub(crate) fn new<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Self {
         let names = |is_meant: &dyn Fn(&CandidateGroup<T>) -> bool| -> Vec<Arc<str>> {
-            let groups = groups.iter().filter(|group| is_meant(group));
-            groups.map(|group| Arc::clone(&group.name)).collect()
+            groups
+                .iter()
+                .filter(|group| is_meant(group))
+                .map(|group| Arc::clone(&group.name))
+                .collect()
         };
+
         let mut fallback = Self {
             level: choose_level(groups, policy),
             unreachable: names(&|group| group.weight > 0 && !group.is_reachable()),
@@ -133,12 +137,17 @@ fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Fall
         FallbackPolicy::Standby => &[Weighted, Standby, Retiring, Remote],
         FallbackPolicy::Dark => &[Weighted, Standby, Dark, Retiring, Remote],
     };
+
     let is_reachable = |level: &FallbackLevel| {
-        let mut groups = groups.iter();
-        groups.any(|group| group.level() == *level && group.is_reachable())
+        groups
+            .iter()
+            .any(|group| group.level() == *level && group.is_reachable())
     };
-    let mut levels = levels.iter().copied();
-    levels.find(is_reachable).unwrap_or(FallbackLevel::Nothing)
+    levels
+        .iter()
+        .copied()
+        .find(is_reachable)
+        .unwrap_or(FallbackLevel::Nothing)
 }
 
 // === impl CandidateGroup ===
@@ -147,8 +156,9 @@ impl<T> CandidateGroup<T> {
     /// Whether an endpoint is connected, or is being connected for the first time. Otherwise the
     /// first of many connections would take all calls. An attempt to connect is short.
     pub(crate) fn is_reachable(&self) -> bool {
-        let mut candidates = self.candidates.iter();
-        candidates.any(|candidate| candidate.state != ConnectionState::Disconnected)
+        self.candidates
+            .iter()
+            .any(|candidate| candidate.state != ConnectionState::Disconnected)
     }
 
     pub(crate) fn level(&self) -> FallbackLevel {
@@ -171,21 +181,28 @@ impl<T> CandidateGroup<T> {
                 .filter(|candidate| candidate.is_connected())
         };
         let capacity = |candidate: &Candidate<T>| u64::from(candidate.capacity);
-        let whole: u64 = connected().map(capacity).sum();
-        let preferred = connected().filter(|candidate| candidate.is_preferred());
-        let preferred: u64 = preferred.map(capacity).sum();
-        connected().any(|candidate| candidate.is_ready) && preferred * PANIC_DIVISOR < whole
+
+        let total: u64 = connected().map(capacity).sum();
+        let preferred: u64 = connected()
+            .filter(|candidate| candidate.is_preferred())
+            .map(capacity)
+            .sum();
+        connected().any(|candidate| candidate.is_ready) && preferred * PANIC_DIVISOR < total
     }
 
     /// Returns the endpoints that take the group's calls, with their positions among all
     /// candidates. These are the connected endpoints that are preferred. If the group is in panic
     /// or has no READY endpoint, they are all connected endpoints.
     pub(crate) fn into_active(self) -> Vec<(usize, Candidate<T>)> {
-        let mut candidates = self.candidates.iter();
-        let any_ready = candidates.any(|candidate| candidate.is_ready && candidate.is_connected());
+        let any_ready = self
+            .candidates
+            .iter()
+            .any(|candidate| candidate.is_ready && candidate.is_connected());
         let takes_all = !any_ready || self.is_in_panic();
-        let candidates = self.candidates.into_iter().enumerate();
-        candidates
+
+        self.candidates
+            .into_iter()
+            .enumerate()
             .filter(|(_, candidate)| {
                 candidate.is_connected() && (takes_all || candidate.is_preferred())
             })
@@ -194,10 +211,9 @@ impl<T> CandidateGroup<T> {
 
     /// The capacity of the endpoints that are connected, or are being connected for the first time.
     fn capacity(&self) -> u64 {
-        let candidates = self.candidates.iter();
-        let reachable =
-            candidates.filter(|candidate| candidate.state != ConnectionState::Disconnected);
-        reachable
+        self.candidates
+            .iter()
+            .filter(|candidate| candidate.state != ConnectionState::Disconnected)
             .map(|candidate| u64::from(candidate.capacity))
             .sum()
     }

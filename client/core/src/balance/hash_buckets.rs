@@ -21,6 +21,7 @@ impl HashBuckets {
             .iter()
             .filter_map(|(weight, position)| Some((*weight, (*position)?)))
             .collect();
+
         let mut intervals = Vec::new();
         let mut begin = 0;
         for (end, position) in divide(0, BUCKETS, groups) {
@@ -30,6 +31,7 @@ impl HashBuckets {
             }
             begin = end;
         }
+
         Self {
             intervals: intervals.into(),
         }

@@ -24,13 +24,14 @@ impl LatencyAverage {
     /// Adds the latency of a response.
     pub(crate) fn record(&self, now: Instant, latency: Duration) {
         let latency = latency.as_secs_f64();
-        let mut average = self.lock();
-        let average = average.get_or_insert(Average {
+        let mut guard = self.lock();
+        let average = guard.get_or_insert(Average {
             seconds: latency,
             samples: 0,
             updated: now,
         });
         average.samples = average.samples.saturating_add(1);
+
         // The first samples have equal weights.
         let weight = (1.0 - average.decay(now)).max(1.0 / f64::from(average.samples));
         average.seconds += (latency - average.seconds) * weight;

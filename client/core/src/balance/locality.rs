@@ -111,19 +111,24 @@ impl LocalityWeights {
                 u64::from(candidate.capacity);
         }
         let split = ZoneSplit::new(zone, &capacities);
+
         let is_local = |candidate: &Candidate<T>| *candidate.zone == *zone;
         let weight =
             |candidate: &Candidate<T>| split.spillover_weight(&candidate.zone, candidate.capacity);
         endpoints
             .sort_by_key(|(_, candidate)| Reverse((is_local(candidate), weight(candidate) > 0.0)));
-        let local = endpoints
+
+        let local: Vec<u32> = endpoints
             .iter()
-            .filter(|(_, candidate)| is_local(candidate));
-        let local: Vec<u32> = local.map(|(_, candidate)| candidate.capacity).collect();
-        let others = endpoints[local.len()..]
+            .filter(|(_, candidate)| is_local(candidate))
+            .map(|(_, candidate)| candidate.capacity)
+            .collect();
+        let spillover: Vec<f64> = endpoints[local.len()..]
             .iter()
-            .map(|(_, candidate)| weight(candidate));
-        let spillover: Vec<f64> = others.filter(|weight| *weight > 0.0).collect();
+            .map(|(_, candidate)| weight(candidate))
+            .filter(|weight| *weight > 0.0)
+            .collect();
+
         let largest = spillover.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
         let rounded = |weight: &f64| (weight / largest * WEIGHT_PARTS).round().max(1.0) as u32;
         Self {

@@ -72,11 +72,14 @@ impl Table {
     }
 }
 
+/// Assigns each slot of a new table to an endpoint, by its position in `endpoints`.
 fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
     const FREE: u16 = u16::MAX;
+
     let wanted = endpoints.len() * SLOTS_PER_ENDPOINT;
     let fitting = SIZES.iter().find(|size| **size as usize >= wanted);
     let size = fitting.copied().unwrap_or(SIZES[SIZES.len() - 1]);
+
     let mut preferences: Vec<Preference> = endpoints
         .iter()
         .map(|(id_hash, _)| Preference {
@@ -84,7 +87,7 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
             step: ((id_hash >> 32) as u32) % (size - 1) + 1,
         })
         .collect();
-    let mut slots = vec![FREE; size as usize];
+
     // The endpoint with the fewest slots for its capacity claims the next slot.
     let mut claims: BinaryHeap<_> = endpoints
         .iter()
@@ -94,11 +97,15 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
             Reverse((cost, position, cost))
         })
         .collect();
-    let (mut probes_left, mut in_order) = (PROBES_PER_SLOT_MAX * size, 0..size as usize);
+
+    let mut slots = vec![FREE; size as usize];
+    let mut probes_left = PROBES_PER_SLOT_MAX * size;
+    let mut in_order = 0..size as usize;
     for _ in 0..size {
         let Some(Reverse((spent, position, cost))) = claims.pop() else {
             break;
         };
+
         let preference = &mut preferences[position];
         while slots[preference.next as usize] != FREE && probes_left > 0 {
             preference.advance(size);
@@ -108,9 +115,11 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
             0 => in_order.find(|slot| slots[*slot] == FREE).unwrap_or(0),
             _ => preference.next as usize,
         };
+
         slots[slot] = position as u16;
         claims.push(Reverse((spent + cost, position, cost)));
     }
+
     slots.into()
 }
 

@@ -56,7 +56,7 @@ pub(crate) struct Host<'a> {
 /// Ejections of the endpoints of one service.
 #[derive(Debug)]
 pub(crate) struct OutlierDetector {
-    /// By endpoint id.
+    /// The ejections of each endpoint, by its id.
     ejections: BTreeMap<Arc<str>, Ejections>,
     interval_end: Instant,
 }
@@ -104,8 +104,10 @@ impl OutlierDetector {
     /// The time of the next call to [`OutlierDetector::detect`]. Call it earlier if an endpoint
     /// reaches the limit of consecutive failures.
     pub(crate) fn next_check(&self) -> Instant {
-        let ejections = self.ejections.values();
-        let ends = ejections.filter_map(|ejections| ejections.until);
+        let ends = self
+            .ejections
+            .values()
+            .filter_map(|ejections| ejections.until);
         ends.fold(self.interval_end, Instant::min)
     }
 
@@ -122,6 +124,7 @@ impl OutlierDetector {
             self.interval_end = now + INTERVAL;
             return changes;
         }
+
         let mut outliers: Vec<(&Host<'_>, EjectionReason)> = hosts
             .iter()
             .filter_map(|host| {
@@ -134,16 +137,19 @@ impl OutlierDetector {
             outliers.extend(success_rate_outliers(hosts));
             self.start_interval(hosts);
         }
+
         let mut quotas = ejection_quotas(hosts, policy);
         for (host, reason) in outliers {
             let quota = quotas.entry(host.group).or_default();
             if !host.is_serving || host.counters.is_ejected() || *quota == 0 {
                 continue;
             }
+
             *quota -= 1;
             let duration = self.eject(now, policy, host, rng);
             changes.push(EjectionChange::new(host, Some((reason, duration))));
         }
+
         changes
     }
 
@@ -157,6 +163,7 @@ impl OutlierDetector {
             let present: BTreeSet<&Arc<str>> = hosts.iter().map(|host| host.id).collect();
             self.ejections.retain(|id, _| present.contains(id));
         }
+
         let mut changes = Vec::new();
         for host in hosts {
             let counters = host.counters;
@@ -165,7 +172,8 @@ impl OutlierDetector {
             } else {
                 0
             });
-            let mut ejections = self.ejections.get_mut(host.id);
+
+            let ejections = self.ejections.get_mut(host.id);
             let until = ejections.as_ref().and_then(|ejections| ejections.until);
             let is_over = until.is_none_or(|until| until <= now) || !host.is_serving;
             let ends = counters.is_ejected() && (is_over || !policy.enabled);
@@ -175,11 +183,15 @@ impl OutlierDetector {
             if ends || !policy.enabled {
                 counters.half_open();
             }
+
             // A new connection has new counters, so the endpoint is no longer ejected.
-            if let Some(ejections) = ejections.as_mut().filter(|_| !counters.is_ejected()) {
+            if let Some(ejections) = ejections
+                && !counters.is_ejected()
+            {
                 ejections.until = None;
             }
         }
+
         changes
     }
 
@@ -206,10 +218,13 @@ impl OutlierDetector {
     ) -> Duration {
         let ejections = self.ejections.entry(Arc::clone(host.id)).or_default();
         ejections.count = ejections.count.saturating_add(1);
-        let duration = policy.base_ejection.saturating_mul(ejections.count);
-        let duration = duration
+
+        let duration = policy
+            .base_ejection
+            .saturating_mul(ejections.count)
             .min(EJECTION_MAX.max(policy.base_ejection))
             .mul_f64(1.0 + rng.random_range(0.0..=EJECTION_JITTER));
+
         ejections.until = Some(now + duration);
         host.counters.eject();
         duration
@@ -240,13 +255,16 @@ fn ejection_quotas<'a>(
         *serving += 1;
         *ejected += usize::from(host.counters.is_ejected());
     }
+
     let percent = usize::try_from(policy.max_ejected_percent).unwrap_or(100);
     let quota = |(serving, ejected): (usize, usize)| {
         let most = (serving * percent / 100).max(1).min(serving - 1);
         most.saturating_sub(ejected)
     };
-    let counts = counts.into_iter();
-    counts.map(|(group, count)| (group, quota(count))).collect()
+    counts
+        .into_iter()
+        .map(|(group, count)| (group, quota(count)))
+        .collect()
 }
 
 /// Endpoints whose success rate is far below that of their group.
@@ -261,16 +279,22 @@ fn success_rate_outliers<'h, 'a>(hosts: &'h [Host<'a>]) -> Vec<(&'h Host<'a>, Ej
         }
     }
     groups.retain(|_, rates| rates.len() >= RATE_ENDPOINTS_MIN);
-    let outliers = groups.into_values().flat_map(|rates| {
+
+    let mut outliers = Vec::new();
+    for rates in groups.into_values() {
         let count = rates.len() as f64;
         let mean = rates.iter().map(|(_, rate)| rate).sum::<f64>() / count;
         let squares = rates.iter().map(|(_, rate)| (rate - mean).powi(2));
         let deviation = (squares.sum::<f64>() / count).sqrt();
         let limit = mean - (deviation * RATE_DEVIATIONS).max(RATE_GAP_MIN);
-        let below = rates.into_iter().filter(move |(_, rate)| *rate < limit);
-        below.map(move |(host, own)| (host, EjectionReason::SuccessRate { own, mean }))
-    });
-    outliers.collect()
+
+        for (host, rate) in rates {
+            if rate < limit {
+                outliers.push((host, EjectionReason::SuccessRate { own: rate, mean }));
+            }
+        }
+    }
+    outliers
 }
 
 #[cfg(test)]

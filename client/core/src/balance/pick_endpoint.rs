@@ -64,6 +64,7 @@ pub fn pick<'a, C>(
             .first()
             .is_none_or(|first| first.group == endpoint.group),
     };
+
     if let Some(GroupChoice::Retry {
         group,
         failed_twice,
@@ -77,6 +78,7 @@ pub fn pick<'a, C>(
         let endpoint = pick_for_retry(picker, home, leaves, tried, affinity, now, rng)?;
         return Some((endpoint, context(endpoint)));
     }
+
     let group = match (bucket, choice.take()) {
         (Some(bucket), _) => picker.group_of(bucket)?,
         (None, Some(GroupChoice::Turn(group))) => {
@@ -84,6 +86,7 @@ pub fn pick<'a, C>(
         }
         _ => picker.next_group()?,
     };
+
     let endpoint = picker.pick(group, affinity.key.as_ref(), |_| true, now, rng);
     if endpoint.is_none() {
         *choice = picker.group_name(group).cloned().map(GroupChoice::Turn);
@@ -104,10 +107,13 @@ fn pick_for_retry<'a, C>(
 ) -> Option<&'a Arc<Endpoint<C>>> {
     let key = affinity.key.as_ref();
     let is_untried = |endpoint: &Arc<Endpoint<C>>| {
-        let mut tried = tried.iter();
-        !tried.any(|other| Arc::ptr_eq(&other.connection, &endpoint.connection))
+        !tried
+            .iter()
+            .any(|other| Arc::ptr_eq(&other.connection, &endpoint.connection))
     };
-    home.filter(|_| !leaves)
+
+    let first_choice = if leaves { None } else { home };
+    first_choice
         .and_then(|home| picker.pick_for_retry(home, key, is_untried, now, rng))
         .or_else(|| picker.pick_other_group(home, key, is_untried, now, rng))
         .or_else(|| picker.pick_for_retry(home?, key, is_untried, now, rng))

@@ -31,7 +31,7 @@ pub struct Picker<T> {
     fallback: Fallback,
     /// `None` while all groups with weight can be reached.
     unreachable: Option<UnreachableCounter>,
-    /// For each group that a rule names: a picker with only that group.
+    /// Each group that a rule names has a picker with only that group.
     rule_groups: Box<[(Arc<str>, Picker<T>)]>,
     source: PickerSource<T>,
 }
@@ -42,6 +42,14 @@ pub(crate) struct PickerSource<T> {
     pub(crate) view: Arc<View>,
     /// All endpoints that this process connects to.
     pub(crate) endpoints: Box<[T]>,
+}
+
+/// A group with weight, which owns an interval of the hash buckets.
+struct BucketOwner {
+    /// The place of the group in the route's order of buckets.
+    rank: usize,
+    weight: u32,
+    takes_calls: bool,
 }
 
 impl<T> Default for Picker<T> {
@@ -67,14 +75,16 @@ impl<T> Picker<T> {
         rng: &mut impl Rng,
     ) -> Self {
         let fallback = Fallback::new(&groups, config.fallback);
-        let route: Vec<(usize, u32, bool)> = groups
+        let route: Vec<BucketOwner> = groups
             .iter()
             .filter(|group| group.weight > 0)
-            .map(|group| {
-                let rank = rank(config.bucket_order, &group.name);
-                (rank, group.weight, fallback.uses(group))
+            .map(|group| BucketOwner {
+                rank: rank(config.bucket_order, &group.name),
+                weight: group.weight,
+                takes_calls: fallback.uses(group),
             })
             .collect();
+
         let mut active = groups;
         active.retain(|group| fallback.uses(group));
         let (weights, buckets) = match fallback.level {
@@ -84,20 +94,27 @@ impl<T> Picker<T> {
             }
             _ => {
                 let weights = weights_by_capacity(&active);
-                let buckets = hash_buckets(weights.iter().map(|weight| (0, *weight, true)));
+                let buckets = hash_buckets(weights.iter().map(|weight| BucketOwner {
+                    rank: 0,
+                    weight: *weight,
+                    takes_calls: true,
+                }));
                 (weights, buckets)
             }
         };
+
         let ids = active.iter().map(|group| xxh3_64(group.name.as_bytes()));
         let weighted = ids.zip(weights).collect();
         let round_robin =
             WeightedRoundRobin::renew(&mut state.groups, weighted, Order::Random, rng);
+
         let is_active = |name: &Arc<str>| active.iter().any(|group| group.name == *name);
         state.endpoints.retain(|name, _| is_active(name));
         let groups = active.into_iter().map(|group| {
             let state = state.endpoints.entry(Arc::clone(&group.name));
             EndpointGroup::new(group, config, state.or_default(), rng)
         });
+
         Self {
             groups: groups.collect(),
             round_robin: Some(round_robin),
@@ -131,9 +148,13 @@ impl<T> Picker<T> {
     /// that has only its group, so retries stay there. Calls without a request match no rule.
     #[inline]
     pub fn for_request(&self, request: Option<&request::Parts>) -> (&Self, Option<&str>) {
-        let request = request.filter(|_| !self.rule_groups.is_empty());
-        let by_rule = request.and_then(|request| self.by_rule(request));
-        by_rule.map_or((self, None), |(picker, rule)| (picker, Some(rule)))
+        if !self.rule_groups.is_empty()
+            && let Some(request) = request
+            && let Some((picker, rule)) = self.by_rule(request)
+        {
+            return (picker, Some(rule));
+        }
+        (self, None)
     }
 
     /// The group to which a rule sends this call now.
@@ -144,15 +165,14 @@ impl<T> Picker<T> {
 
     fn by_rule(&self, request: &request::Parts) -> Option<(&Self, &str)> {
         let rule = self.source.view.rules.find(request)?;
-        let picker = self.of_rule_group(&rule.group)?;
+        let picker = self.rule_picker(&rule.group)?;
         let falls_back = rule.fallback && picker.fallback.level == FallbackLevel::Nothing;
         (!falls_back).then_some((picker, &rule.text))
     }
 
     /// The picker for the calls that rules send to a group.
-    pub(crate) fn of_rule_group(&self, group: &str) -> Option<&Self> {
-        let mut pickers = self.rule_groups.iter();
-        let (_, picker) = pickers.find(|(name, _)| **name == *group)?;
+    pub(crate) fn rule_picker(&self, group: &str) -> Option<&Self> {
+        let (_, picker) = self.rule_groups.iter().find(|(name, _)| **name == *group)?;
         Some(picker)
     }
 
@@ -197,8 +217,7 @@ impl<T> Picker<T> {
 
     /// Whether an endpoint of this group that satisfies `is_meant` takes calls.
     pub fn can_pick(&self, group: &str, is_meant: impl Fn(&T) -> bool) -> bool {
-        let group = self.position(group);
-        group.is_some_and(|group| {
+        self.position(group).is_some_and(|group| {
             self.localities(group)
                 .any(|(endpoint, _)| is_meant(endpoint))
         })
@@ -227,14 +246,17 @@ impl<T> Picker<T> {
 
     /// The group's share of calls, from 0 to 1.
     pub(crate) fn share(&self, group: usize) -> f64 {
-        let round_robin = self.round_robin.as_ref();
-        round_robin.map_or(0.0, |round_robin| round_robin.share(group))
+        self.round_robin
+            .as_ref()
+            .map_or(0.0, |round_robin| round_robin.share(group))
     }
 
     /// The endpoints that take a group's calls.
     pub(crate) fn localities(&self, group: usize) -> impl Iterator<Item = (&T, Locality)> {
-        let group = self.groups.get(group).into_iter();
-        group.flat_map(EndpointGroup::localities)
+        self.groups
+            .get(group)
+            .into_iter()
+            .flat_map(EndpointGroup::localities)
     }
 
     /// Picks an endpoint of the group that is connected, has a free stream and satisfies `accepts`.
@@ -272,12 +294,14 @@ impl<T> Picker<T> {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<&T> {
-        let (mut picked, mut whole) = (None, 0.0);
+        // This is weighted reservoir sampling, which needs no list of the eligible groups.
+        let mut picked = None;
+        let mut total_share = 0.0;
         for group in (0..self.groups.len()).filter(|group| Some(*group) != except) {
             if let Some(endpoint) = self.pick_for_retry(group, key, &accepts, now, rng) {
                 let share = self.share(group);
-                whole += share;
-                if rng.random::<f64>() * whole <= share {
+                total_share += share;
+                if rng.random::<f64>() * total_share <= share {
                     picked = Some(endpoint);
                 }
             }
@@ -295,17 +319,22 @@ impl<T> Default for PickerSource<T> {
     }
 }
 
-/// `groups` has the rank of each group in the order of buckets, its weight, and whether it takes
-/// calls.
-fn hash_buckets(groups: impl Iterator<Item = (usize, u32, bool)>) -> HashBuckets {
+/// Divides the buckets between `groups` in the order of their ranks. Those that take calls must
+/// come in the order of [`Picker::groups`].
+fn hash_buckets(groups: impl Iterator<Item = BucketOwner>) -> HashBuckets {
     let mut positions = 0..;
     let mut ranked: Vec<(usize, (u32, Option<usize>))> = groups
-        .map(|(rank, weight, takes_calls)| {
-            let position = takes_calls.then(|| positions.next());
-            (rank, (weight, position.flatten()))
+        .map(|group| {
+            let position = if group.takes_calls {
+                positions.next()
+            } else {
+                None
+            };
+            (group.rank, (group.weight, position))
         })
         .collect();
     ranked.sort_by_key(|(rank, _)| *rank);
+
     let groups: Vec<_> = ranked.into_iter().map(|(_, group)| group).collect();
     HashBuckets::new(&groups)
 }

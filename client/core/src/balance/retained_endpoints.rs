@@ -46,8 +46,10 @@ impl RetainedEndpoints {
         now: Instant,
     ) -> usize {
         self.release(&is_healthy, now);
+
         let listed: BTreeSet<&str> = next.instances().map(|instance| &*instance.id).collect();
         self.0.retain(|id, _| !listed.contains(&**id));
+
         let before = self.0.len();
         let is_lost = |instance: &&Instance| {
             instance.status == InstanceStatus::Ready
@@ -72,9 +74,9 @@ impl RetainedEndpoints {
                 self.0.insert(Arc::clone(&instance.id), retained);
             }
         }
+
         let is_in_use = |name: &Arc<str>| {
-            let mut groups = next.groups.iter();
-            groups.any(|group| {
+            next.groups.iter().any(|group| {
                 group.name == *name
                     && !matches!(group.state, GroupState::Retiring | GroupState::RolledBack)
             })
@@ -85,6 +87,7 @@ impl RetainedEndpoints {
         if reused {
             self.0.clear();
         }
+
         self.0.len().saturating_sub(before)
     }
 
@@ -107,6 +110,7 @@ impl RetainedEndpoints {
         if self.0.is_empty() {
             return Arc::clone(view);
         }
+
         let mut view = View::clone(view);
         for Retained {
             group, instance, ..
@@ -125,6 +129,7 @@ impl RetainedEndpoints {
             });
             view.groups[position].instances.push(instance.clone());
         }
+
         for group in &mut view.groups {
             group.instances.sort_by(|a, b| a.id.cmp(&b.id));
         }

@@ -14,7 +14,7 @@ pub(crate) const STEPS: u32 = 10;
 #[derive(Debug, Default)]
 pub(crate) struct SlowStart {
     duration: Duration,
-    /// By instance id.
+    /// The progress of each such instance, by its id.
     starting: BTreeMap<Arc<str>, Start>,
 }
 
@@ -34,11 +34,13 @@ impl SlowStart {
             self.starting.clear();
             return;
         }
+
         let known: BTreeSet<(&str, &str)> = current
             .instances()
             .filter(|instance| instance.status.takes_calls())
             .map(|instance| (&*instance.id, &*instance.address))
             .collect();
+
         let mut former = std::mem::take(&mut self.starting);
         for instance in next.instances() {
             let is_new = instance.status == InstanceStatus::Ready
@@ -65,8 +67,10 @@ impl SlowStart {
 
     /// The time at which the next step is due.
     pub(crate) fn next_step(&self) -> Option<Instant> {
-        let starting = self.starting.values();
-        starting.map(|start| start.next_step(self.duration)).min()
+        self.starting
+            .values()
+            .map(|start| start.next_step(self.duration))
+            .min()
     }
 
     /// The step of an instance, from 1 to [`STEPS`] for its full share.

@@ -49,24 +49,31 @@ impl SubsetSelector {
         let hash = |id: &str| xxh3_64_with_seed(id.as_bytes(), self.seed);
         let mut ranked: Vec<usize> = (0..endpoints.len()).collect();
         ranked.sort_by_cached_key(|position| (Reverse(hash(endpoints[*position].0)), *position));
+
         let mut selected = vec![false; endpoints.len()];
-        let (mut free, mut not_ready) = (size, Vec::new());
+        let mut free = size;
+        let mut not_ready = Vec::new();
         for position in ranked {
             if free == 0 {
                 break;
             }
             match endpoints[position].1 {
-                Health::Alive => (selected[position], free) = (true, free - 1),
+                Health::Alive => {
+                    selected[position] = true;
+                    free -= 1;
+                }
                 Health::NotConnected => selected[position] = true,
                 Health::LastResort | Health::TakesNoCalls => not_ready.push(position),
             }
         }
+
         not_ready.sort_by_key(|position| endpoints[*position].1 == Health::TakesNoCalls);
         not_ready.truncate(free.saturating_add(*spare));
         *spare -= not_ready.len().saturating_sub(free);
         for position in not_ready {
             selected[position] = true;
         }
+
         selected
     }
 }

@@ -56,7 +56,10 @@ impl UnreachableGroups {
         if unreachable.is_empty() {
             return None;
         }
-        let (mut groups, mut turns, mut buckets) = (Vec::new(), Vec::new(), Vec::new());
+
+        let mut groups = Vec::new();
+        let mut turns = Vec::new();
+        let mut buckets = Vec::new();
         for (group, weight) in weights.iter().filter(|(_, weight)| *weight > 0) {
             turns.push((xxh3_64(group.as_bytes()), *weight));
             buckets.push((*weight, Some(groups.len())));
@@ -68,6 +71,7 @@ impl UnreachableGroups {
                 }
             }));
         }
+
         Some(UnreachableCounter {
             groups: groups.into(),
             round_robin: WeightedRoundRobin::renew(&mut self.round_robin, turns, Order::Even, rng),

@@ -59,10 +59,13 @@ impl WeightedRoundRobin {
             Order::Random => {
                 let total: u64 = turns.iter().sum();
                 let times = RANDOM_TURNS_MIN.div_ceil(total.max(1));
-                turns.iter_mut().for_each(|turns| *turns *= times);
+                for item_turns in &mut turns {
+                    *item_turns *= times;
+                }
                 round_of(&turns, || rng.random())
             }
         };
+
         let start = rng.random_range(0..round.len().max(1));
         Self {
             items: items.into(),
@@ -96,6 +99,7 @@ fn turns_of(items: &[(u64, u32)]) -> Vec<u64> {
     if total / divisor <= TURNS_MAX {
         return weights().map(|weight| weight / divisor).collect();
     }
+
     let rounded = |weight: u64| ((weight * TURNS_MAX + total / 2) / total).max(1);
     weights().map(rounded).collect()
 }
@@ -115,6 +119,7 @@ fn round_of(turns: &[u64], mut position: impl FnMut() -> f64) -> Box<[u32]> {
     for (item, turns) in (0..).zip(turns) {
         order.extend((0..*turns).map(|turn| ((turn as f64 + position()) / *turns as f64, item)));
     }
+
     order.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     order.into_iter().map(|(_, item)| item).collect()
 }

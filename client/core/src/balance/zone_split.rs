@@ -30,6 +30,7 @@ impl ZoneSplit {
         let zones = capacities.len() + usize::from(!capacities.contains_key(own));
         let fair = 1.0 / zones as f64;
         let part = |capacity: u64| capacity as f64 / total.max(1) as f64;
+
         let others = capacities.iter().filter(|(zone, _)| ***zone != *own);
         let spillover = others.filter_map(|(zone, capacity)| {
             let spare = part(*capacity) - fair;

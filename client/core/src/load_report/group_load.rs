@@ -54,12 +54,12 @@ pub(crate) struct Counts {
     pub(crate) retried: u64,
     pub(crate) latency_total: Duration,
     pub(crate) latencies: Latencies,
-    /// By instance id. Successful calls may be missing.
+    /// The calls to each instance, by its id. Successful calls may be missing.
     pub(crate) instances: BTreeMap<Arc<str>, InstanceCounts>,
     pub(crate) samples: Vec<ResponseSamples>,
 }
 
-/// As the fields of [`Counts`], for one instance.
+/// Calls to one instance. The fields mean the same as those of [`Counts`].
 #[derive(Debug, Default)]
 pub(crate) struct InstanceCounts {
     pub(crate) calls: u64,
@@ -109,7 +109,7 @@ pub struct OpenCall {
 
 #[derive(Debug, Clone, Copy)]
 enum Phase {
-    /// Has the key of the call in [`Waits`].
+    /// The call waits for its response headers. The number is its key in [`Waits`].
     Waiting(usize),
     Answered,
     /// The call hung, and was counted then.
@@ -147,6 +147,7 @@ impl GroupLoad {
         state.in_flight += 1;
         state.last_call = Some(started);
         state.has_changed = true;
+
         let set = bucket.map(|bucket| (bucket.number() % u16::from(BUCKET_SETS)) as u8);
         let key = state.methods.open(request, set);
         let phase = if follows_weights {
@@ -159,6 +160,7 @@ impl GroupLoad {
         } else {
             Phase::Fallback
         };
+
         OpenCall {
             started,
             latency: None,
@@ -189,14 +191,15 @@ impl GroupLoad {
         group: &str,
         call: &mut OpenCall,
         head: &response::Parts,
-        (now, random): (Instant, impl FnOnce() -> f64),
+        now: Instant,
+        random: impl FnOnce() -> f64,
     ) {
         if self.sampling.is_on() && matches!(call.phase, Phase::Answered) {
             let state = self.state();
-            let names = (group, state.methods.name(call.key));
+            let method = state.methods.name(call.key);
             call.sample = self
                 .sampling
-                .begin(names, head, now, random())
+                .begin(group, method, head, now, random())
                 .map(Box::new);
         }
     }
@@ -209,18 +212,21 @@ impl GroupLoad {
         now: Instant,
     ) {
         let sample = self.compare_sample(instance, call, outcome);
+
         let mut state = self.state();
-        sample
-            .into_iter()
-            .for_each(|sample| state.counts.add_sample(sample));
+        if let Some(sample) = sample {
+            state.counts.add_sample(sample);
+        }
         state.in_flight = state.in_flight.saturating_sub(1);
         state.has_changed = true;
         if outcome != Outcome::NotSent {
             state.last_call = Some(now);
         }
+
         if let Some(status) = state.end(instance, call, outcome, now) {
             let whole = now.saturating_duration_since(call.started);
             let latency = call.latency.unwrap_or(whole);
+
             let class = status.outcome();
             let is_named =
                 class != calls::Outcome::Success || self.counts_instances.load(Ordering::Relaxed);
@@ -228,11 +234,13 @@ impl GroupLoad {
                 .counts
                 .add(is_named.then_some(instance), class, latency);
             state.counts.retried += u64::from(call.is_retried && class == calls::Outcome::Failure);
+
             let count = state.methods.count(call.key, status);
             count.latency_micros += latency.as_micros() as u64;
             count.body_micros += whole.saturating_sub(latency).as_micros() as u64;
             count.response_bytes += call.response_bytes;
         }
+
         state.methods.close(call.key);
     }
 
@@ -243,12 +251,17 @@ impl GroupLoad {
         call: &OpenCall,
         outcome: Outcome,
     ) -> Option<ResponseSamples> {
-        let (sample, status) = (call.sample.as_ref()?, call.final_status(outcome)?);
+        let sample = call.sample.as_ref()?;
+        let status = call.final_status(outcome)?;
         let is_answer = matches!(
             status.outcome(),
             calls::Outcome::Success | calls::Outcome::Redirect
         );
-        let comparison = is_answer.then(|| self.sampling.compare(sample))??;
+        if !is_answer {
+            return None;
+        }
+
+        let comparison = self.sampling.compare(sample)?;
         Some(ResponseSamples {
             method: sample.method.clone(),
             status: status.number(),
@@ -361,6 +374,7 @@ impl State {
                 return None;
             }
         }
+
         match call.final_status(outcome) {
             None if outcome == Outcome::NotSent => None,
             None if self.waits.give_up(instance, call.started, now) => Some(Status::TIMEOUT),
@@ -390,7 +404,9 @@ impl OpenCall {
 
     /// `None` if the call was not sent, or was given up without a response.
     fn final_status(&self, outcome: Outcome) -> Option<Status> {
-        let (class, has_response) = (self.status.outcome(), self.latency.is_some());
+        let class = self.status.outcome();
+        let has_response = self.latency.is_some();
+
         Some(match outcome {
             Outcome::Success => self.status,
             Outcome::ClientError if class == calls::Outcome::ClientError => self.status,
@@ -415,15 +431,18 @@ impl OpenCall {
 impl Counts {
     fn add_sample(&mut self, mut sample: ResponseSamples) {
         for known in &mut self.samples {
+            // With equal counts, `==` compares only what the samples are about.
             sample.responses = known.responses;
             if *known == sample {
                 known.responses += 1;
                 return;
             }
         }
-        sample.responses = 1;
-        self.samples
-            .extend((self.samples.len() < SAMPLES_MAX).then_some(sample));
+
+        if self.samples.len() < SAMPLES_MAX {
+            sample.responses = 1;
+            self.samples.push(sample);
+        }
     }
 
     fn add(&mut self, instance: Option<&Arc<str>>, outcome: calls::Outcome, latency: Duration) {
@@ -436,6 +455,7 @@ impl Counts {
             _ => self.errors.add(outcome),
         }
         self.calls += 1;
+
         if let Some(instance) = instance {
             let counts = self.instances.entry(Arc::clone(instance)).or_default();
             counts.calls += 1;

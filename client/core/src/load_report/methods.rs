@@ -9,7 +9,8 @@ use slab::Slab;
 use trimtab_proto::calls::{Status, method};
 use trimtab_proto::v1::{CallCount, MethodCalls};
 
-/// After each report, the most frequent half stays. So random paths take only the other half.
+/// The maximum number of methods that are counted by name. After each report, the most frequent
+/// half stays, so random paths can take only the other half.
 const METHODS_MAX: usize = 64;
 
 /// The scores are halved after so many reports, so that a method that is no longer called leaves.
@@ -20,7 +21,7 @@ pub(super) struct Methods {
     keys: BTreeMap<Box<str>, usize>,
     methods: Slab<Method>,
     reports: u32,
-    /// Saves an allocation for each call.
+    /// A buffer for the name of an HTTP method. It saves an allocation for each call.
     name: String,
 }
 
@@ -28,7 +29,7 @@ pub(super) struct Methods {
 struct Method {
     name: Box<str>,
     counts: Vec<CallCount>,
-    /// The calls that have its key.
+    /// The number of open calls that hold its key.
     open: u32,
     score: u64,
 }
@@ -52,6 +53,7 @@ impl Methods {
                 &self.name
             }
         };
+
         let method = self.keys.get(name).copied().unwrap_or_else(|| {
             let has_room = self.keys.len() < METHODS_MAX && method::is_valid(name);
             let name = if has_room { name } else { method::OTHER };
@@ -64,6 +66,7 @@ impl Methods {
                 .entry(name.into())
                 .or_insert_with(|| self.methods.insert(new()))
         });
+
         self.methods[method].open += 1;
         Key { method, bucket_set }
     }
@@ -80,7 +83,9 @@ impl Methods {
     pub(super) fn count(&mut self, key: Key, status: Status) -> &mut CallCount {
         let Method { counts, score, .. } = &mut self.methods[key.method];
         *score += u64::from(!status.is_unknown_method());
-        let (status, bucket_set) = (status.number(), key.bucket_set.map(u32::from));
+
+        let status = status.number();
+        let bucket_set = key.bucket_set.map(u32::from);
         let is_same = |count: &CallCount| (count.status, count.bucket_set) == (status, bucket_set);
         let index = counts.iter().position(is_same).unwrap_or_else(|| {
             counts.push(CallCount {
@@ -90,6 +95,7 @@ impl Methods {
             });
             counts.len() - 1
         });
+
         let count = &mut counts[index];
         count.calls += 1;
         count
@@ -98,12 +104,16 @@ impl Methods {
     /// Takes the counts since the last report.
     pub(super) fn report(&mut self) -> Vec<MethodCalls> {
         self.reports = (self.reports + 1) % HALF_LIFE_REPORTS;
-        let mut ranked = Vec::from_iter(std::mem::take(&mut self.keys));
+        let mut ranked: Vec<_> = std::mem::take(&mut self.keys).into_iter().collect();
         ranked.sort_by_key(|(_, key)| Reverse(self.methods[*key].score));
+
         let mut report = Vec::new();
         for (rank, (name, key)) in ranked.into_iter().enumerate() {
             let method = &mut self.methods[key];
-            method.score >>= u32::from(self.reports == 0);
+            if self.reports == 0 {
+                method.score /= 2;
+            }
+
             if !method.counts.is_empty() {
                 let counts = std::mem::take(&mut method.counts);
                 report.push(MethodCalls {
@@ -111,12 +121,14 @@ impl Methods {
                     counts,
                 });
             }
+
             if rank < METHODS_MAX / 2 || method.open > 0 {
                 self.keys.insert(name, key);
             } else {
                 self.methods.remove(key);
             }
         }
+
         report
     }
 }

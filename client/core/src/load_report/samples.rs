@@ -8,10 +8,10 @@ use http::response;
 
 use crate::traits::{Comparison, Reader, Sampler};
 
-/// All groups of the service share it.
+/// The state of the sampling, which all groups of the service share.
 #[derive(Debug, Default)]
 pub(super) struct Sampling {
-    /// Saves the lock while there is no rollout.
+    /// Whether `rollout` is set. Calls read this, so they take no lock while there is no rollout.
     is_on: AtomicBool,
     rollout: Mutex<Option<Rollout>>,
 }
@@ -53,15 +53,23 @@ impl Sampling {
     /// Returns the sample, if this response is one.
     pub(super) fn begin(
         &self,
-        (group, method): (&str, &str),
+        group: &str,
+        method: &str,
         head: &response::Parts,
         now: Instant,
         random: f64,
     ) -> Option<Sample> {
-        let (status, mut rollout) = (head.status.as_u16(), self.rollout());
-        let rollout = rollout.as_mut().filter(|_| (200..400).contains(&status))?;
+        let status = head.status.as_u16();
+        let mut guard = self.rollout();
+        let rollout = guard.as_mut()?;
+        if !(200..400).contains(&status) {
+            return None;
+        }
+
         let is_canary = *rollout.canary == *group;
-        let is_wanted = (rollout.sampler).wants((method, status), is_canary, now, random);
+        let is_wanted = rollout
+            .sampler
+            .wants((method, status), is_canary, now, random);
         is_wanted.then(|| Sample {
             method: method.to_owned(),
             reader: Reader::new(&head.headers, rollout.reads_bodies),
@@ -72,9 +80,14 @@ impl Sampling {
 
     /// `None` if the sample cannot be compared yet.
     pub(super) fn compare(&self, sample: &Sample) -> Option<Comparison> {
-        let (kind, traits) = ((&*sample.method, sample.status), sample.reader.traits());
+        let kind = (&*sample.method, sample.status);
+        let traits = sample.reader.traits();
+
         let mut rollout = self.rollout();
-        (rollout.as_mut()?.sampler).compare(kind, sample.is_canary, &traits)
+        rollout
+            .as_mut()?
+            .sampler
+            .compare(kind, sample.is_canary, &traits)
     }
 
     fn rollout(&self) -> MutexGuard<'_, Option<Rollout>> {

@@ -40,10 +40,10 @@ pub(super) struct Waits {
     previous: Answers,
     period_start: Option<Instant>,
     last_answer: Option<Instant>,
-    /// For each instance: the start of the first call that was given up since its last answer.
+    /// The start of the first call to each instance that was given up since its last answer.
     silent_since: BTreeMap<Arc<str>, Instant>,
     /// What was usual for the service at the last report.
-    of_service: Option<Baseline>,
+    service_baseline: Option<Baseline>,
 }
 
 /// A call without response headers.
@@ -73,8 +73,9 @@ pub(super) struct Baseline {
 
 impl Baseline {
     /// What is usual for a service with these groups. `None` without any.
-    pub(super) fn of_service(groups: &[Baseline]) -> Option<Baseline> {
+    pub(super) fn from_groups(groups: &[Baseline]) -> Option<Baseline> {
         let main = *groups.iter().max_by_key(|group| group.answers)?;
+
         // Late in a rollout the canary has most answers. Its calls that hang look like long polls,
         // but the other groups have no such calls.
         let others = groups.iter().filter(|group| group.answers >= ANSWERS_MIN);
@@ -108,11 +109,12 @@ impl Waits {
     /// Hedges and short timeouts end each call early. So the silence of the instance is measured
     /// across consecutive calls.
     pub(super) fn give_up(&mut self, instance: &Arc<str>, started: Instant, now: Instant) -> bool {
-        let baseline = self.of_service.or_else(|| self.baseline());
+        let baseline = self.service_baseline.or_else(|| self.baseline());
         let median = baseline.map_or(Duration::ZERO, |baseline| baseline.median);
         if now.saturating_duration_since(started) < median * FAR / 2 {
             return false;
         }
+
         let since = self.silent_since.entry(Arc::clone(instance));
         let since = started.min(*since.or_insert(started));
         now.saturating_duration_since(since) >= SILENCE_MIN.max(median * FAR)
@@ -123,35 +125,45 @@ impl Waits {
         let mut waits = self.current.waits;
         waits.add(&self.previous.waits);
         let median = waits.quantile(0.5)?;
+
         // A group that answers other calls meanwhile does not hang.
-        let oldest = self.waiting.iter().flat_map(|(_, call)| call);
-        let oldest = oldest.map(|call| call.started).min();
-        let open = self.last_answer.zip(oldest);
-        let open = open.map(|(answer, oldest)| answer.saturating_duration_since(oldest));
-        let answered = self.current.longest.max(self.previous.longest);
+        let oldest = self
+            .waiting
+            .iter()
+            .flat_map(|(_, call)| call)
+            .map(|call| call.started)
+            .min();
+        let long_poll = match (self.last_answer, oldest) {
+            (Some(answer), Some(oldest)) => answer.saturating_duration_since(oldest),
+            _ => Duration::ZERO,
+        };
+
         Some(Baseline {
             answers: waits.calls(),
             median,
-            longest: answered,
-            long_poll: open.unwrap_or_default().min(LONG_POLL),
+            longest: self.current.longest.max(self.previous.longest),
+            long_poll: long_poll.min(LONG_POLL),
         })
     }
 
-    /// Returns the calls that still wait and hang, each of them once. `of_service` is what is usual
-    /// for the service now, if it has recent answers.
+    /// Returns the calls that still wait and hang, each of them once. `service_baseline` has the
+    /// usual waits of the service now, if it has recent answers.
     pub(super) fn take_hanging(
         &mut self,
-        of_service: Option<Baseline>,
+        service_baseline: Option<Baseline>,
         now: Instant,
     ) -> Vec<Waiting> {
-        self.of_service = of_service.or(self.of_service);
-        let longest = self.of_service.map_or(LONG_POLL, |baseline| {
+        self.service_baseline = service_baseline.or(self.service_baseline);
+        let longest = self.service_baseline.map_or(LONG_POLL, |baseline| {
             baseline.longest.max(baseline.long_poll)
         });
         let time_limit = HANG_LIMIT_MIN.max(longest * FAR);
+
         let hangs = |call: &mut Waiting| now.saturating_duration_since(call.started) >= time_limit;
-        let calls = self.waiting.iter_mut();
-        calls.filter_map(|(_, call)| call.take_if(hangs)).collect()
+        self.waiting
+            .iter_mut()
+            .filter_map(|(_, call)| call.take_if(hangs))
+            .collect()
     }
 
     /// Forgets what is older than the previous period.

@@ -43,9 +43,11 @@ impl Reader {
             (_, Some("json")) => Some(Format::Json),
             _ => Some(Format::OtherText),
         };
+
         let traits = head::traits(headers);
+        let is_read = reads_body && !traits.is_compressed;
         Reader {
-            format: format.filter(|_| reads_body && !traits.is_compressed),
+            format: if is_read { format } else { None },
             traits,
             start: Vec::new(),
             is_cut: false,
@@ -69,23 +71,28 @@ impl Reader {
 
     /// The traits of all that was added.
     pub fn traits(&self) -> Traits {
-        let (mut traits, is_whole) = (self.traits.clone(), self.has_ended && !self.is_cut);
+        let is_whole = self.has_ended && !self.is_cut;
+        let mut traits = self.traits.clone();
         traits.was_read = self.format.is_some();
+
         match self.format {
             None => {}
             Some(Format::Grpc) => add_field_numbers(&mut traits, &self.start, is_whole),
             Some(format) => {
                 let valid = str::from_utf8(&self.start)
                     .map_or_else(|error| error.valid_up_to(), |text| text.len());
-                if self.start.len() - valid <= if is_whole { 0 } else { CUT_BYTES_MAX } {
+                let invalid_bytes_max = if is_whole { 0 } else { CUT_BYTES_MAX };
+                if self.start.len() - valid <= invalid_bytes_max {
                     traits.add(UTF_8.to_owned());
                 }
+
                 if format == Format::Json {
                     add_keys(&mut traits, &self.start);
                     traits.knows_fields = is_whole;
                 }
             }
         }
+
         traits
     }
 }
@@ -110,6 +117,7 @@ fn add_field_numbers(traits: &mut Traits, body: &[u8], is_whole: bool) {
         traits.knows_fields = is_whole && body.is_empty();
         return;
     };
+
     let whole = rest.get(..u32::from_be_bytes([a, b, c, d]) as usize);
     let mut message = whole.unwrap_or(rest);
     while !message.is_empty() {
@@ -121,5 +129,6 @@ fn add_field_numbers(traits: &mut Traits, body: &[u8], is_whole: bool) {
             return;
         }
     }
+
     traits.knows_fields = whole.is_some();
 }

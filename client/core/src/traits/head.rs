@@ -57,37 +57,55 @@ pub(super) fn traits(headers: &HeaderMap) -> Traits {
     if traits.is_compressed {
         traits.add("compression".to_owned());
     }
+
     if let Some(family) = family(&media_type(headers)) {
         traits.add(format!("type {family}"));
     }
+
     for name in headers.keys().filter_map(|name| identifier(name.as_ref())) {
         if !LEFT_OUT.contains(&name) && !OBSOLETE.contains(&name) && !name.starts_with("x-envoy-") {
             traits.add(format!("header {name}"));
         }
     }
+
     for cookie in headers.get_all(SET_COOKIE) {
-        let mut names = cookie.as_bytes().split(|byte| *byte == b';').map(|part| {
-            let name = part.split(|byte| *byte == b'=').next();
-            name.unwrap_or_default().trim_ascii()
-        });
-        // A cookie without `=` has only a value.
-        let mut first = cookie.as_bytes().iter().take_while(|byte| **byte != b';');
-        let has_name = first.any(|byte| *byte == b'=');
-        let Some(cookie) = names.next().and_then(identifier).filter(|_| has_name) else {
-            continue;
-        };
-        traits.add(format!("cookie {cookie}"));
-        for name in names {
-            let mut known = COOKIE_ATTRIBUTES.iter();
-            if let Some(known) = known.find(|known| known.as_bytes().eq_ignore_ascii_case(name)) {
-                traits.add(format!("cookie {cookie} {known}"));
-            }
-        }
+        add_cookie(&mut traits, cookie.as_bytes());
     }
+
     traits
 }
 
-/// In lower case, and without parameters. It is empty if the response has none.
+/// Adds the name and the known attributes of the cookie in one `Set-Cookie` header.
+fn add_cookie(traits: &mut Traits, header: &[u8]) {
+    // A cookie without `=` has only a value.
+    let has_name = header
+        .iter()
+        .take_while(|byte| **byte != b';')
+        .any(|byte| *byte == b'=');
+    if !has_name {
+        return;
+    }
+
+    let mut names = header.split(|byte| *byte == b';').map(|part| {
+        let name = part.split(|byte| *byte == b'=').next();
+        name.unwrap_or_default().trim_ascii()
+    });
+    let Some(cookie) = names.next().and_then(identifier) else {
+        return;
+    };
+    traits.add(format!("cookie {cookie}"));
+
+    for name in names {
+        let attribute = COOKIE_ATTRIBUTES
+            .iter()
+            .find(|known| known.as_bytes().eq_ignore_ascii_case(name));
+        if let Some(attribute) = attribute {
+            traits.add(format!("cookie {cookie} {attribute}"));
+        }
+    }
+}
+
+/// Returns the content type in lower case and without parameters, or else an empty text.
 pub(super) fn media_type(headers: &HeaderMap) -> String {
     let value = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
     let first = value.and_then(|value| value.split(|byte| *byte == b';').next());

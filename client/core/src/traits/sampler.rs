@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::{FIELD, Traits, is_of_body};
+use super::{FIELD, Traits, is_body_trait};
 
 /// The most pairs of a method and a status. Further ones are not sampled.
 const KINDS_MAX: usize = 256;
@@ -36,14 +36,15 @@ pub struct Comparison {
     pub lost: Vec<String>,
     /// Whether any fields could be compared.
     pub has_fields: bool,
-    /// As in [`Traits`].
+    /// Whether the headers say that the body is compressed.
     pub is_compressed: bool,
 }
 
 /// The responses with one method and status.
 #[derive(Debug)]
 struct Kind {
-    /// Of the control and of the canary: the recent calls, and the time since which they count.
+    /// The number of recent calls and the time since which they count. The control comes first,
+    /// and then the canary.
     calls: [(f64, Instant); 2],
     /// The control's samples, and those of them whose body was read.
     samples: [u32; 2],
@@ -77,13 +78,16 @@ impl Sampler {
         let Some(kind) = kinds.get_mut(method) else {
             return false;
         };
+
         let (calls, since) = &mut kind.calls[usize::from(is_canary)];
         let mut elapsed = now.saturating_duration_since(*since);
         if elapsed >= RATE_WINDOW {
             elapsed /= 2;
-            (*calls, *since) = (*calls / 2.0, *since + elapsed);
+            *calls /= 2.0;
+            *since += elapsed;
         }
         *calls += 1.0;
+
         random * *calls < elapsed.as_secs_f64() + 1.0
     }
 
@@ -108,12 +112,13 @@ impl Sampler {
 
 impl Kind {
     fn compare(&self, traits: &Traits) -> Comparison {
-        let is_learned = |name: &str| self.samples[usize::from(is_of_body(name))] >= SAMPLES_MIN;
-        let usual = self
+        let is_learned = |name: &str| self.samples[usize::from(is_body_trait(name))] >= SAMPLES_MIN;
+        let mut usual = self
             .shares
             .iter()
-            .filter(|(name, share)| **share >= USUAL && is_learned(name));
-        let mut usual = usual.map(|(name, _)| name);
+            .filter(|(name, share)| **share >= USUAL && is_learned(name))
+            .map(|(name, _)| name);
+
         let lost = usual.clone().filter(|name| traits.lacks(name));
         Comparison {
             lost: lost.take(LOST_MAX).cloned().collect(),
@@ -130,8 +135,9 @@ impl Kind {
         for (samples, learns) in self.samples.iter_mut().zip(learns) {
             *samples += u32::from(learns);
         }
-        let learns = |name: &str| learns[usize::from(is_of_body(name))];
-        let weight = |name: &str| 1.0 / f64::from(self.samples[usize::from(is_of_body(name))]);
+
+        let learns = |name: &str| learns[usize::from(is_body_trait(name))];
+        let weight = |name: &str| 1.0 / f64::from(self.samples[usize::from(is_body_trait(name))]);
         self.shares.retain(|name, share| {
             if !learns(name) {
                 return true;
@@ -140,6 +146,7 @@ impl Kind {
             *share += weight(name) * (f64::from(has) - *share);
             has || *share >= 0.5
         });
+
         for name in traits.names.iter().filter(|name| learns(name)) {
             if self.shares.len() < NAMES_MAX && !self.shares.contains_key(name) {
                 self.shares.insert(name.clone(), weight(name));

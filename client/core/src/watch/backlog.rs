@@ -16,6 +16,7 @@ pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
     let mut chains: Vec<(WatchResponse, Vec<ViewDelta>)> = Vec::new();
     // The chain that the next delta of each service can continue, and its last revision.
     let mut open: HashMap<String, (usize, u64)> = HashMap::new();
+
     for response in responses {
         let last = chains.last().map(|(last, _)| last.possibly_stale);
         let is_delta = matches!(response.kind, Some(Kind::Delta(_)));
@@ -23,6 +24,7 @@ pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
         if !is_delta || last != Some(response.possibly_stale) {
             open.clear();
         }
+
         let Some(Kind::Delta(delta)) = &response.kind else {
             chains.push((response, Vec::new()));
             continue;
@@ -38,6 +40,7 @@ pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
             }
         }
     }
+
     let merged = chains.into_iter().map(|(mut response, later)| {
         if let Some(Kind::Delta(first)) = &mut response.kind
             && !later.is_empty()
@@ -58,9 +61,12 @@ enum InstanceChange {
 fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
     let mut instances = BTreeMap::new();
     move_instances(merged, &mut instances);
+
     for mut delta in later {
         move_instances(&mut delta, &mut instances);
-        (merged.revision, merged.digest) = (delta.revision, delta.digest);
+
+        merged.revision = delta.revision;
+        merged.digest = delta.digest;
         if !delta.weights.is_empty() {
             merged.weights = delta.weights;
             merged.bucket_order = delta.bucket_order;
@@ -69,13 +75,18 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
         merged.policy = delta.policy.or(merged.policy);
         merged.canary = delta.canary.or(merged.canary.take());
         merged.route_revision = delta.route_revision.max(merged.route_revision);
-        merged.address_reuse_revision =
-            (delta.address_reuse_revision).max(merged.address_reuse_revision);
+        merged.address_reuse_revision = delta
+            .address_reuse_revision
+            .max(merged.address_reuse_revision);
+
         // A delta first removes groups. Then it sets the others, in their order.
-        (merged.groups).retain(|group| !delta.removed_groups.contains(&group.name));
+        merged
+            .groups
+            .retain(|group| !delta.removed_groups.contains(&group.name));
         merged.groups.extend(delta.groups);
         merged.removed_groups.extend(delta.removed_groups);
     }
+
     for (id, change) in instances {
         match change {
             InstanceChange::Removed => merged.removed_instances.push(id),
@@ -98,7 +109,9 @@ fn move_instances(delta: &mut ViewDelta, changes: &mut BTreeMap<String, Instance
     for InstanceStatusChange { id, status } in take(&mut delta.statuses) {
         match changes.get_mut(&id) {
             Some(InstanceChange::Whole(instance)) => instance.status = status,
-            _ => drop(changes.insert(id, InstanceChange::Status(status))),
+            _ => {
+                changes.insert(id, InstanceChange::Status(status));
+            }
         }
     }
 }

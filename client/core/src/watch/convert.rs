@@ -32,6 +32,7 @@ pub(super) fn view_from_wire(
         let name = group.name.as_str().into();
         group_entry(&mut groups, name).state = state_from_wire(group.state());
     }
+
     for rule in &message.route().rules {
         group_entry(&mut groups, rule.group.as_str().into());
     }
@@ -40,6 +41,7 @@ pub(super) fn view_from_wire(
         let name = weight.group.as_str().into();
         group_entry(&mut groups, name).weight = weight.basis_points.min(PARTS_MAX);
     }
+
     let order = message.route().bucket_order.iter();
     View {
         rules: Rules::from_wire(&message.route().rules),
@@ -94,6 +96,7 @@ fn outliers_from_wire(outliers: &wire::OutlierPolicy) -> OutlierPolicy {
         Duration::ZERO => default.base_ejection,
         span => span.min(BASE_EJECTION_MAX),
     };
+
     OutlierPolicy {
         enabled: !outliers.disabled,
         consecutive_failures: or(outliers.consecutive_failures, default.consecutive_failures)
@@ -120,6 +123,7 @@ impl From<&Policy> for wire::RoutePolicy {
                 nanos: 0,
             })
         };
+
         let outliers = &policy.outliers;
         wire::RoutePolicy {
             fallback: match policy.fallback {
@@ -169,6 +173,7 @@ pub(super) fn instance_from_wire(instance: wire::Instance) -> Instance {
             InstanceStatus::Starting
         }
     };
+
     Instance {
         id: instance.id.into(),
         address: instance.address.into(),
@@ -191,6 +196,7 @@ pub(super) fn instance_to_wire(instance: &Instance, group: &str) -> wire::Instan
         InstanceStatus::Suspect | InstanceStatus::Retained => wire::InstanceStatus::Suspect,
         InstanceStatus::Draining => wire::InstanceStatus::Draining,
     };
+
     wire::Instance {
         id: (*instance.id).to_owned(),
         group: group.to_owned(),

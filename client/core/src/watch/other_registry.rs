@@ -19,7 +19,7 @@ pub const INSTANCES_SEARCH: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct OtherRegistry {
     search: Duration,
-    /// For each endpoint: whether the last answer came from another registry.
+    /// Whether the last answer of each endpoint came from another registry.
     answered: Vec<bool>,
     /// The time of the first answer from another registry.
     since: Option<Instant>,
@@ -67,6 +67,7 @@ impl OtherRegistry {
         let Some(since) = self.since else {
             return false;
         };
+
         let answers_everywhere = self.answered.iter().all(|answered| *answered);
         let searched = now.saturating_duration_since(since);
         (answers_everywhere && searched >= search_min(self.answered.len()))

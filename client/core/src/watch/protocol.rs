@@ -197,6 +197,7 @@ impl WatchProtocol {
         now: Duration,
     ) -> Result<(), DisconnectReason> {
         self.now = now;
+
         if self.acks_at.is_some_and(|due| due <= now) {
             self.reconcile(subscriptions);
         }
@@ -204,6 +205,7 @@ impl WatchProtocol {
             self.keep_views_until = None;
             self.replace_other_views(subscriptions)?;
         }
+
         if self.leave_stale_at.is_some_and(|due| due <= now) {
             return Err(DisconnectReason::Stale);
         }
@@ -214,6 +216,7 @@ impl WatchProtocol {
             let reason = format!("no welcome within {OPEN_TIMEOUT:.1?}");
             return Err(DisconnectReason::Broken(reason));
         }
+
         Ok(())
     }
 
@@ -232,17 +235,8 @@ impl WatchProtocol {
         if let Some(Response::Welcome(welcome)) = &response.kind {
             self.on_welcome(subscriptions, welcome)?;
         }
-        if !response.possibly_stale {
-            self.leave_stale_at = None;
-            self.had_leader = true;
-        } else if self.had_leader {
-            return Err(DisconnectReason::LostLeader);
-        } else if !self.accepted.stale {
-            return Err(DisconnectReason::Stale);
-        } else if self.leave_stale_at.is_none() {
-            let time_limit = STALE_TIMEOUT.mul_f64(rng.random_range(1.0..=2.0));
-            self.leave_stale_at = Some(now + time_limit);
-        }
+        self.track_leader(response.possibly_stale, rng)?;
+
         match response.kind {
             Some(Response::Welcome(welcome)) => {
                 self.leave_at = Some(now + STREAM_AGE_MAX.mul_f64(rng.random_range(0.5..=1.0)));
@@ -250,8 +244,9 @@ impl WatchProtocol {
                 Ok(Some(Event::Established(interval)))
             }
             Some(Response::GoingAway(going_away)) => {
-                let within = going_away.reconnect_within;
-                let within = within.and_then(|within| trimtab_proto::duration::parse(&within));
+                let within = going_away
+                    .reconnect_within
+                    .and_then(|within| trimtab_proto::duration::parse(&within));
                 Err(DisconnectReason::GoingAway(within))
             }
             Some(update) => {
@@ -278,6 +273,32 @@ impl WatchProtocol {
         Ok(())
     }
 
+    /// Records whether the replica has a leader, and decides how long to use it without one.
+    fn track_leader(
+        &mut self,
+        possibly_stale: bool,
+        rng: &mut impl Rng,
+    ) -> Result<(), DisconnectReason> {
+        if !possibly_stale {
+            self.leave_stale_at = None;
+            self.had_leader = true;
+            return Ok(());
+        }
+
+        if self.had_leader {
+            return Err(DisconnectReason::LostLeader);
+        }
+        if !self.accepted.stale {
+            return Err(DisconnectReason::Stale);
+        }
+
+        if self.leave_stale_at.is_none() {
+            let time_limit = STALE_TIMEOUT.mul_f64(rng.random_range(1.0..=2.0));
+            self.leave_stale_at = Some(self.now + time_limit);
+        }
+        Ok(())
+    }
+
     /// Queues the subscriptions and acks that are missing on this stream.
     fn reconcile(&mut self, subscriptions: &Subscriptions) {
         self.acks_at = None;
@@ -285,6 +306,7 @@ impl WatchProtocol {
         if self.is_behind {
             return;
         }
+
         let outbox = &mut self.outbox;
         self.subscribed.retain(|service, state| {
             let watched = subscriptions.get(service);
@@ -295,27 +317,35 @@ impl WatchProtocol {
             }
             is_watched
         });
+
         let cluster = subscriptions.cluster();
         for watched in subscriptions.services() {
             if !self.subscribed.contains_key(&watched.name) {
                 self.outbox
                     .push_back(Request::Subscribe(subscribe(watched, cluster)));
             }
-            let state = self.subscribed.entry(Arc::clone(&watched.name));
-            let state = state.or_insert_with(|| SubscriptionState {
-                first_user: watched.first_user,
-                ..SubscriptionState::default()
-            });
+            let state = self
+                .subscribed
+                .entry(Arc::clone(&watched.name))
+                .or_insert_with(|| SubscriptionState {
+                    first_user: watched.first_user,
+                    ..SubscriptionState::default()
+                });
+
             // Before the welcome the cluster is not known, and revisions belong to a cluster.
             let applied = if self.is_established {
                 watched.applied_revision(self.cluster)
             } else {
                 0
             };
-            if applied > state.acked && state.ack_at > self.now {
+            if applied <= state.acked {
+                continue;
+            }
+
+            if state.ack_at > self.now {
                 let due = self.acks_at.unwrap_or(Duration::MAX);
                 self.acks_at = Some(due.min(state.ack_at));
-            } else if applied > state.acked {
+            } else {
                 state.acked = applied;
                 // The calls in flight must arrive before the ack, because a teardown relies on
                 // both.
@@ -336,7 +366,8 @@ impl WatchProtocol {
         welcome: &wire::Welcome,
     ) -> Result<(), DisconnectReason> {
         let known = subscriptions.cluster();
-        let (cluster, restored_from) = (welcome.cluster_id, welcome.restored_from);
+        let cluster = welcome.cluster_id;
+
         // A restored registry is another one too: a replica that was removed could have restored
         // it.
         let is_known = cluster == 0 || [0, cluster].contains(&known);
@@ -350,17 +381,22 @@ impl WatchProtocol {
                 "the known cluster is gone, using the cluster that answers instead"
             );
         }
+
         self.is_established = true;
         self.cluster = cluster;
-        self.restored_from = restored_from;
+        self.restored_from = welcome.restored_from;
         self.is_current = welcome.is_current;
         subscriptions.set_cluster(cluster);
-        let new_for = welcome.new_for.as_ref();
-        let new_for = new_for.and_then(trimtab_proto::duration::parse);
+
+        let new_for = welcome
+            .new_for
+            .as_ref()
+            .and_then(trimtab_proto::duration::parse);
         self.keep_views_until = new_for.map(|left| self.now + left.min(KEEP_VIEWS_MAX));
         if self.keep_views_until.is_none() {
             self.replace_other_views(subscriptions)?;
         }
+
         self.reconcile(subscriptions);
         Ok(())
     }
@@ -390,6 +426,7 @@ fn subscribe(watched: &WatchedService, cluster: u64) -> wire::Subscribe {
         } if *by == cluster => (view.revision(), *checksum, view.digest()),
         _ => (0, 0, 0),
     };
+
     wire::Subscribe {
         service: watched.name.to_string(),
         known_revision,

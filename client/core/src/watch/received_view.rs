@@ -34,11 +34,13 @@ impl ReceivedView {
         let mut head = trimtab_proto::view::decode(update)
             .map_err(|error| Error::Malformed(error.to_string()))?;
         let digest = digest::view(&head);
-        let instances = std::mem::take(&mut head.instances).into_iter();
-        let instances = instances.map(|mut instance| {
-            let group = std::mem::take(&mut instance.group);
-            (group.into(), instance_from_wire(instance))
-        });
+
+        let instances = std::mem::take(&mut head.instances)
+            .into_iter()
+            .map(|mut instance| {
+                let group = std::mem::take(&mut instance.group);
+                (group.into(), instance_from_wire(instance))
+            });
         Ok(Self {
             view: Arc::new(view_from_wire(&head, instances)),
             head: Arc::new(head),
@@ -53,6 +55,7 @@ impl ReceivedView {
     pub fn apply(&self, delta: &wire::ViewDelta) -> Result<Self, Error> {
         let malformed =
             |what: String| Error::Malformed(format!("delta of {}: {what}", delta.service));
+
         let revision = self.revision();
         if delta.from_revision != revision || delta.revision <= revision {
             return Err(malformed(format!(
@@ -61,10 +64,13 @@ impl ReceivedView {
                 delta.from_revision, delta.revision
             )));
         }
+
         let mut head = wire::View::clone(&self.head);
         change_head(&mut head, delta);
         let (instances, digest_change) = change_instances(&self.view, delta)?;
-        let digest = (self.digest)
+
+        let digest = self
+            .digest
             .wrapping_sub(digest::head(&self.head))
             .wrapping_add(digest::head(&head))
             .wrapping_add(digest_change);
@@ -74,6 +80,7 @@ impl ReceivedView {
                 delta.revision
             )));
         }
+
         Ok(Self {
             view: Arc::new(view_from_wire(&head, instances.into_values())),
             head: Arc::new(head),
@@ -85,10 +92,13 @@ impl ReceivedView {
     pub fn encode(&self) -> wire::ViewUpdate {
         let mut whole = wire::View::clone(&self.head);
         for group in &self.view.groups {
-            let instances = group.instances.iter();
-            let instances = instances.map(|instance| instance_to_wire(instance, &group.name));
+            let instances = group
+                .instances
+                .iter()
+                .map(|instance| instance_to_wire(instance, &group.name));
             whole.instances.extend(instances);
         }
+
         whole.instances.sort_by(|a, b| a.id.cmp(&b.id));
         trimtab_proto::view::encode(whole)
     }
@@ -111,6 +121,7 @@ impl ReceivedView {
 
 fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
     head.revision = delta.revision;
+
     let route = head.route.get_or_insert_default();
     if !delta.weights.is_empty() {
         route.weights.clone_from(&delta.weights);
@@ -122,6 +133,7 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
     if let Some(policy) = &delta.policy {
         route.policy = Some(*policy);
     }
+
     if let Some(canary) = &delta.canary {
         head.canary.clone_from(canary);
     }
@@ -131,9 +143,11 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
     if delta.address_reuse_revision > 0 {
         head.address_reuse_revision = delta.address_reuse_revision;
     }
+
     if delta.groups.is_empty() && delta.removed_groups.is_empty() {
         return;
     }
+
     let kept = std::mem::take(&mut head.groups).into_iter();
     let mut groups: BTreeMap<String, wire::Group> =
         kept.map(|group| (group.name.clone(), group)).collect();
@@ -143,6 +157,7 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
     for group in &delta.groups {
         groups.insert(group.name.clone(), group.clone());
     }
+
     head.groups = groups.into_values().collect();
 }
 
@@ -158,7 +173,9 @@ fn change_instances(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, 
             )
         })
     });
-    let (mut instances, mut digest): (Instances, u64) = (all.collect(), 0);
+    let mut instances: Instances = all.collect();
+
+    let mut digest: u64 = 0;
     let mut remove = |instances: &mut Instances, id: &str| {
         let (group, instance) = instances.remove(id)?;
         let removed = instance_to_wire(&instance, &group);
@@ -168,6 +185,7 @@ fn change_instances(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, 
     for id in &delta.removed_instances {
         remove(&mut instances, id);
     }
+
     let mut changed = delta.instances.clone();
     for change in &delta.statuses {
         let Some(instance) = remove(&mut instances, &change.id) else {
@@ -181,6 +199,7 @@ fn change_instances(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, 
             ..instance
         });
     }
+
     for instance in &changed {
         remove(&mut instances, &instance.id);
     }
@@ -190,6 +209,7 @@ fn change_instances(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, 
         let instance = instance_from_wire(instance);
         instances.insert(Arc::clone(&instance.id), (group, instance));
     }
+
     Ok((instances, digest))
 }
 

@@ -76,17 +76,20 @@ impl Reconnect {
             1 => Some(now),
             _ => self.stale_since,
         };
+
         match reason {
             DisconnectReason::OtherRegistry => self.other.found_other(position, now),
             _ if was_established => self.other.found_known(),
             _ => self.other.no_answer(position),
         }
+
         if matches!(reason, DisconnectReason::Idle) {
             return None;
         }
         if was_established || matches!(reason, DisconnectReason::OtherRegistry) {
             self.backoff.reset();
         }
+
         if let DisconnectReason::GoingAway(Some(within)) = reason {
             let within = (*within).min(GOING_AWAY_MAX);
             return Some(within.mul_f64(rng.random_range(0.0..=1.0)));

@@ -136,6 +136,7 @@ fn check_name(service: &str) -> Result<(), Error> {
         && bytes.iter().all(is_allowed)
         && is_end(bytes.first())
         && is_end(bytes.last());
+
     if is_valid {
         Ok(())
     } else {
@@ -162,13 +163,15 @@ impl Subscriptions {
                  the maximum; drop some or use a second client"
             )));
         }
+
         self.last_user += 1;
         let user = UserId(self.last_user);
         let name: Arc<str> = service.into();
-        let watched = self.services.entry(Arc::clone(&name));
-        let watched = watched.or_insert_with(|| {
-            let loads = self.ended.remove(service);
-            let loads = loads.unwrap_or_else(|| Arc::new(Loads::new(&name)));
+        let watched = self.services.entry(Arc::clone(&name)).or_insert_with(|| {
+            let loads = self
+                .ended
+                .remove(service)
+                .unwrap_or_else(|| Arc::new(Loads::new(&name)));
             WatchedService::new(name, user, loads)
         });
         watched.users.insert(user, (0, 0));
@@ -192,10 +195,11 @@ impl Subscriptions {
     /// Takes the loads that no watch stream will report: those of the watches that have ended. With
     /// `is_closing`, it also returns those of the other watches.
     pub fn take_loads(&mut self, is_closing: bool) -> Vec<Arc<Loads>> {
-        let ended = std::mem::take(&mut self.ended).into_values();
-        let watched = self.services().filter(|_| is_closing);
-        let watched = watched.map(|watched| Arc::clone(&watched.loads));
-        ended.chain(watched).collect()
+        let mut loads: Vec<_> = std::mem::take(&mut self.ended).into_values().collect();
+        if is_closing {
+            loads.extend(self.services().map(|watched| Arc::clone(&watched.loads)));
+        }
+        loads
     }
 
     /// Call it when a balancer uses this view for all further calls.
@@ -210,9 +214,13 @@ impl Subscriptions {
 
     /// Uses a cached view if the state of the service is not known. Returns whether it does.
     pub fn use_cached_view(&mut self, service: &str, cached: ViewState) -> bool {
-        let watched = self.services.get_mut(service);
-        let unknown = watched.filter(|watched| matches!(watched.state, ViewState::Unknown));
-        unknown.map(|watched| watched.state = cached).is_some()
+        match self.services.get_mut(service) {
+            Some(watched) if matches!(watched.state, ViewState::Unknown) => {
+                watched.state = cached;
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Whether no service is watched.

@@ -28,6 +28,8 @@ pub(crate) struct InstanceTls {
 }
 
 impl InstanceTls {
+    /// Creates the settings for one service.
+    ///
     /// # Errors
     /// [`Error::Invalid`]: the file of the CA cannot be used, or this process has no certificate
     /// and needs one.
@@ -40,11 +42,11 @@ impl InstanceTls {
             own_ca: None,
             identity: None,
         };
+
         match proof {
             None => {}
             Some(Proof::OwnCa { file, server_name }) => {
-                let ca =
-                    CaFile::load(file).map_err(|error| Error::Invalid(error.to_string().into()))?;
+                let ca = CaFile::load(file).map_err(Error::invalid)?;
                 tls.own_ca = Some((ca, server_name.clone()));
             }
             Some(Proof::Identity(identity)) if tls.credentials.is_none() => {
@@ -60,15 +62,16 @@ impl InstanceTls {
     /// Returns when the identity of an instance is revoked. Never returns for an instance without
     /// an identity.
     pub(crate) async fn revoked(&self, identity: Option<&str>) {
-        if let Some((credentials, identity)) = self.credentials.as_ref().zip(identity) {
-            let (mut changes, identity) = (credentials.revoked(), identity.into());
-            while !credentials.is_revoked(&identity) {
-                // It cannot fail: `credentials` has the sender.
-                let _ = changes.changed().await;
-            }
-            return;
+        let (Some(credentials), Some(identity)) = (&self.credentials, identity) else {
+            return std::future::pending().await;
+        };
+
+        let mut changes = credentials.revoked();
+        let identity = identity.into();
+        while !credentials.is_revoked(&identity) {
+            // This cannot fail, because `credentials` has the sender.
+            let _ = changes.changed().await;
         }
-        std::future::pending().await
     }
 
     /// Whether connections to an instance use TLS. `identity` is the one that it must prove, if it

@@ -93,7 +93,11 @@ impl<'a> Calls<'a> {
     /// The calls before the switch to `group`, if it has all calls now.
     pub(super) fn before_switch_to(&self, group: &GroupName) -> Option<&'a BeforeSwitch> {
         let has_all_calls = self.view.route.weights.only() == Some(group);
-        self.before_switch.filter(|_| has_all_calls)
+        if has_all_calls {
+            self.before_switch
+        } else {
+            None
+        }
     }
 
     /// Statuses and latencies differ between paths. So those of a group for one path are not
@@ -127,7 +131,7 @@ impl<'a> Calls<'a> {
         }
         for (_, load) in groups {
             // A call that found its group unreachable went to another group, or found no instance.
-            let requests = Rate::of_requests(load);
+            let requests = Rate::from_requests(load);
             let faults = requests.faults.saturating_sub(load.ambiguous_errors);
             all = all.merge(requests);
             certain = certain.merge(Rate { faults, ..requests });

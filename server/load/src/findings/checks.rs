@@ -34,10 +34,10 @@ impl Calls<'_> {
     pub(super) fn comparisons(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for fault in Fault::ALL {
-            let diagnosis = Diagnosis::of(self.view, self.service, fault);
+            let diagnosis = Diagnosis::new(self.view, self.service, fault);
             findings.extend(self.by_identity(fault, |calls| {
-                let judged = calls.judged();
-                judged
+                calls
+                    .judged()
                     .filter_map(|release| calls.more_faults(release, &diagnosis))
                     .collect()
             }));
@@ -101,6 +101,7 @@ impl Calls<'_> {
         if fault != Fault::Failure && (is_of_one_user || may_be_of_one_user) {
             return None;
         }
+
         let mut details = Vec::new();
         if is_of_one_user {
             details.push("One sticky user can be the cause".to_owned());
@@ -150,7 +151,8 @@ impl Calls<'_> {
     /// well.
     fn fewer_successes(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let before = self.before_switch_to(group)?;
-        let (now, usual) = (client_faults(load), client_faults(&before.load));
+        let now = client_faults(load);
+        let usual = client_faults(&before.load);
         let [successful, usually_successful] = [now, usual].map(|rate| 1.0 - rate.part());
         let usual_successes = usually_successful * before.rate * self.length.as_secs_f64();
 
@@ -214,7 +216,11 @@ impl Calls<'_> {
 
         // An older release keeps its open streams when its share falls.
         let is_newest = self.view.route.bucket_order.first() == Some(group);
-        let own = slow_estimate(load, usual).filter(|_| is_newest)?;
+        if !is_newest {
+            return None;
+        }
+
+        let own = slow_estimate(load, usual)?;
         Some(format!(
             "{group} is slow, or has many open streams: by the calls in flight, a call takes about \
              {own:.1?}. That is over 10 times as long as with {other}"

@@ -42,7 +42,7 @@ impl Calls<'_> {
         match subject {
             Subject::Service => self.failed_requests(),
             Subject::Faults(group, fault) => {
-                let diagnosis = Diagnosis::of(self.view, self.service, *fault);
+                let diagnosis = Diagnosis::new(self.view, self.service, *fault);
                 Excess {
                     rate: diagnosis.rate(group, &self.load_of(group)),
                     threshold: self
@@ -58,21 +58,28 @@ impl Calls<'_> {
             },
             Subject::Latency(group) => self.slow_calls(group),
             Subject::Instance(group, id, fault) => {
-                let own = self
+                let all = fault.rate(&self.load_of(group));
+                let instance = self
                     .service
                     .instances
                     .get(group)
-                    .and_then(|all| all.get(id));
-                let rate = own.map(|load| fault.rate(load)).unwrap_or_default();
-                let all = fault.rate(&self.load_of(group));
+                    .and_then(|loads| loads.get(id));
+                // A window with few faults may not know its instances.
+                let Some(instance) = instance else {
+                    return Excess {
+                        rate: all,
+                        threshold: Some(FAULTS_ALARM.above(0.0)),
+                    };
+                };
+
+                let rate = fault.rate(instance);
                 let others = Rate {
                     calls: all.calls.saturating_sub(rate.calls),
                     faults: all.faults.saturating_sub(rate.faults),
                 };
-                // A window with few faults may not know its instances.
                 Excess {
-                    rate: if own.is_some() { rate } else { all },
-                    threshold: Some(FAULTS_ALARM.above(own.map_or(0.0, |_| others.part()))),
+                    rate,
+                    threshold: Some(FAULTS_ALARM.above(others.part())),
                 }
             }
         }
@@ -144,7 +151,8 @@ impl Calls<'_> {
 
     /// The finding that a subject has not clearly recovered. `when` names the window of `excess`.
     pub(super) fn unrecovered(&self, subject: Subject, excess: Excess, when: &str) -> Finding {
-        let (part, calls) = (excess.rate.percent(), excess.rate.calls);
+        let part = excess.rate.percent();
+        let calls = excess.rate.calls;
         let found = match &subject {
             Subject::Service => {
                 format!("{part} of the {calls} calls to {} fail", self.view.service)
@@ -163,7 +171,7 @@ impl Calls<'_> {
         let (better, suspect) = match &subject {
             Subject::Service | Subject::Instance(..) => (None, None),
             Subject::Faults(group, fault) => {
-                let diagnosis = Diagnosis::of(self.view, self.service, *fault);
+                let diagnosis = Diagnosis::new(self.view, self.service, *fault);
                 let better = self.fewest_faults(group, &diagnosis);
                 (better.map(|(other, _)| other), Some(group.clone()))
             }
@@ -173,10 +181,15 @@ impl Calls<'_> {
                 (better, self.before_switch_to(group).map(|_| group.clone()))
             }
         };
+        let only_release = match subject {
+            Subject::Service => self.only_release(),
+            _ => None,
+        };
+
         Finding {
             message: format!("{found}{when}"),
             details: vec![format!("That is not yet clearly below {threshold:.1}%")],
-            only_release: self.only_release().filter(|_| subject == Subject::Service),
+            only_release,
             better: better.cloned(),
             suspect,
             is_recent: false,

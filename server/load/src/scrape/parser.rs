@@ -65,6 +65,7 @@ impl Parser {
         if self.bytes > BYTES_MAX {
             return Err(ScrapeError::TooLarge);
         }
+
         let mut line = mem::take(&mut self.line);
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(&part[..part.len().min(LINE_BYTES_MAX - line.len())]);
@@ -84,6 +85,7 @@ impl Parser {
     pub fn finish(mut self) -> Result<Scrape, ScrapeError> {
         let line = mem::take(&mut self.line);
         self.read_line(&line);
+
         let rows = self.served.into_values().filter(|row| row.served.is_some());
         let (grpc, http): (Vec<_>, _) =
             rows.partition(|row| row.served.is_some_and(Served::is_grpc));
@@ -93,6 +95,7 @@ impl Parser {
         if served.is_none() && self.metrics.is_empty() {
             return Err(ScrapeError::NoMetrics);
         }
+
         let mut metrics = BTreeMap::new();
         for ((metric, _), value) in self.metrics {
             let largest = metrics.entry(metric).or_insert(value);
@@ -109,7 +112,8 @@ impl Parser {
         // A path with invalid UTF-8 must not hide its calls.
         let line = String::from_utf8_lossy(line);
         let (name, rest) = split_name(line.trim_ascii_start());
-        // Only for the few lines with a known name.
+
+        // The labels and the value are parsed only for the few lines with a known name.
         let sample = || {
             let (labels, after) = Labels::parse(rest)?;
             let value = after.split_ascii_whitespace().next();
@@ -118,6 +122,7 @@ impl Parser {
                 .filter(|value| (0.0..=VALUE_MAX).contains(value));
             (rest.len() - after.len() <= LABELS_BYTES_MAX).then_some((labels, value))
         };
+
         for (index, row) in SERVED.iter().enumerate() {
             if [row.count, row.sum].contains(&name)
                 && let Some((labels, value)) = sample()
@@ -125,11 +130,13 @@ impl Parser {
                 self.add_served(index, name == row.count, &labels, value);
             }
         }
+
         if let Some(&(name, metric, factor)) = METRICS.iter().find(|(known, ..)| *known == name)
             && let Some((labels, value)) = sample()
         {
             self.add_metric(metric, name, &labels, value.map(|value| value * factor));
         }
+
         for index in 0..self.counters.len() {
             if self.counters[index].name == name
                 && let Some((labels, value)) = sample()
@@ -183,7 +190,8 @@ impl Parser {
         labels: &Labels<'_>,
         value: Option<f64>,
     ) {
-        let (series, scrape) = (&SERVED[index], self.served.entry(index).or_default());
+        let series = &SERVED[index];
+        let scrape = self.served.entry(index).or_default();
         let known = status(labels);
         let status = match known {
             Some(status) => status,
@@ -198,15 +206,17 @@ impl Parser {
             None if is_count || series.has_latency_by_status() => return,
             None => Status::OK,
         };
+
         // A series without any known status may use the label for something else.
-        scrape.served = scrape.served.or(known
-            .filter(|_| is_count && value.is_some())
-            .and(Some(series)));
+        if known.is_some() && is_count && value.is_some() {
+            scrape.served.get_or_insert(series);
+        }
         scrape.has_mixed_latency = !series.has_latency_by_status();
-        let Some(mut route) = (value != Some(0.0))
-            .then(|| route(labels, &self.probes))
-            .flatten()
-        else {
+        if value == Some(0.0) {
+            return;
+        }
+
+        let Some(mut route) = route(labels, &self.probes) else {
             return;
         };
         let room = if status.is_unknown_method() {
@@ -215,8 +225,10 @@ impl Parser {
             ROUTES_MAX
         };
         if scrape.calls.of(&route).is_empty() && scrape.calls.methods().len() >= room {
-            (route, scrape.has_overflow) = (method::OTHER.to_owned(), true);
+            route = method::OTHER.to_owned();
+            scrape.has_overflow = true;
         }
+
         if value.is_none() {
             *self
                 .bad_values
@@ -267,9 +279,12 @@ fn route(labels: &Labels<'_>, probes: &[String]) -> Option<String> {
         (.., Some(route)) => route.to_owned(),
         _ => return Some(method::OTHER.to_owned()),
     };
+    if probes::is_probe(&path, probes) {
+        return None;
+    }
+
     let verb = labels
         .first(HTTP_METHOD)
         .map(|verb| verb.to_ascii_uppercase() + " ");
-    (!probes::is_probe(&path, probes))
-        .then(|| method::sanitize(&(verb.unwrap_or_default() + &path)))
+    Some(method::sanitize(&(verb.unwrap_or_default() + &path)))
 }

@@ -26,12 +26,12 @@ const PREFIXES: [&str; 2] = ["/actuator/", "/grpc.health."];
 const UNNAMED_PER_SECOND: f64 = 2.0;
 const NAMED_PER_SECOND: f64 = 0.2;
 
-/// `own` has the paths that the instance names. A probe of `/` shares its route with users.
-pub(super) fn is_probe(route: &str, own: &[String]) -> bool {
+/// `named` has the paths that the instance names. A probe of `/` shares its route with users.
+pub(super) fn is_probe(route: &str, named: &[String]) -> bool {
     let matches = |route: &str| {
         PATHS.contains(&route)
             || PREFIXES.iter().any(|prefix| route.starts_with(prefix))
-            || route != "/" && own.iter().any(|path| path == route)
+            || route != "/" && named.iter().any(|path| path == route)
     };
     matches(route) || !route.starts_with('/') && matches(&guess_path(route))
 }
@@ -67,19 +67,18 @@ pub fn unexplained(calls: &Table, seconds: f64) -> f64 {
 
 /// The three most frequent routes, such as "GET /cart (12), other (3)".
 pub fn busiest(calls: &Table) -> String {
-    let mut routes = Vec::from_iter(
-        calls
-            .methods()
-            .map(|(route, rows)| (route, rows.iter().sum::<Sums>().calls)),
-    );
+    let mut routes: Vec<_> = calls
+        .methods()
+        .map(|(route, rows)| (route, rows.iter().sum::<Sums>().calls))
+        .collect();
     routes.sort_by_key(|(_, calls)| Reverse(*calls));
-    Vec::from_iter(
-        routes
-            .iter()
-            .take(3)
-            .map(|(route, calls)| format!("{route} ({calls})")),
-    )
-    .join(", ")
+
+    let busiest: Vec<String> = routes
+        .iter()
+        .take(3)
+        .map(|(route, calls)| format!("{route} ({calls})"))
+        .collect();
+    busiest.join(", ")
 }
 
 fn unnamed(calls: &Table) -> f64 {

@@ -37,17 +37,20 @@ impl<'a> Labels<'a> {
         let Some(mut rest) = text.trim_ascii_start().strip_prefix('{') else {
             return Some((labels, text));
         };
+
         loop {
             rest = rest.trim_start_matches([' ', ',']);
             if let Some(rest) = rest.strip_prefix('}') {
                 return Some((labels, rest));
             }
+
             let (name, quoted) = split_name(rest);
             let value = quoted
                 .trim_ascii_start()
                 .strip_prefix('=')?
                 .trim_ascii_start()
                 .strip_prefix('"')?;
+
             let mut is_escaped = false;
             let end = value.bytes().position(|byte| {
                 let ends = byte == b'"' && !is_escaped;
@@ -79,6 +82,7 @@ impl Selector {
         if texts.len() > SELECTORS_MAX {
             return Err(Invalid::new("counters", texts.len(), "must be at most 8"));
         }
+
         let rule = "must be must-not-rise= or must-not-fall=, and then NAME or \
                     NAME{LABEL=\"VALUE\",...}, in at most 256 bytes";
         texts
@@ -93,9 +97,14 @@ impl Selector {
         if text.len() > SELECTOR_BYTES_MAX || !must_not_fall && direction != "must-not-rise" {
             return None;
         }
+
         let (name, rest) = split_name(series);
         let (Labels(labels), rest) = Labels::parse(rest)?;
-        (!name.is_empty() && rest.is_empty() && text.chars().all(is_printable)).then(|| Selector {
+        if name.is_empty() || !rest.is_empty() || !text.chars().all(is_printable) {
+            return None;
+        }
+
+        Some(Selector {
             series: series.to_owned(),
             must_not_fall,
             name: name.to_owned(),

@@ -20,6 +20,7 @@ impl Registry {
             let instances = by_service.entry(&key.service).or_default();
             instances.insert(&key.instance);
         }
+
         let mut events = Vec::new();
         for (name, instances) in by_service {
             if let Some(service) = self.service_mut(name) {

@@ -33,17 +33,22 @@ impl Registry {
             deny,
             change,
         } = asked;
+
         if self.allowed_in(service).contains(from) != *deny {
             return Ok(unchanged());
         }
+
         if !deny {
             self.decide_allowed(service, from, false)?;
             let what = format!("allow {from} in service {service}");
             return Ok(self.conclude(at, what, change, Vec::new()));
         }
-        let leaves = |instance: &Instance| instance.origin().is_some_and(|own| own.from == *from);
+
+        let leaves =
+            |instance: &Instance| instance.origin().is_some_and(|origin| origin.from == *from);
         let what = format!("the instances of {from}");
-        let removals = removals(self.service(service).into_iter(), &what, change, leaves)?;
+        let removals = plan_removals(self.service(service).into_iter(), &what, change, leaves)?;
+
         self.decide_allowed(service, from, true)?;
         let what = format!("deny {from} in service {service}");
         Ok(self.conclude(at, what, change, removals))
@@ -54,7 +59,7 @@ impl Registry {
         at: Position,
         asked: &RemoveSource,
     ) -> Result<Done, Rejection> {
-        let what = format!("remove source {}", name_of(asked));
+        let what = format!("remove source {}", source_label(asked));
         self.change_cluster_once(&asked.change, what, |registry| {
             registry.remove_instances_of(at, asked)
         })
@@ -70,34 +75,45 @@ impl Registry {
             namespace,
             change,
         } = asked;
+
         if !self.sources().contains(source) && self.cluster_request(change).is_none() {
             return Err(Missing::Source(source.clone()).into());
         }
+
         let leaves = |instance: &Instance| {
-            instance.origin().is_some_and(|own| {
-                own.from.source == *source
+            instance.origin().is_some_and(|origin| {
+                origin.from.source == *source
                     && namespace
                         .as_ref()
-                        .is_none_or(|only| own.from.namespace == *only)
+                        .is_none_or(|only| origin.from.namespace == *only)
             })
         };
-        let what = format!("the instances of source {}", name_of(asked));
-        let removals = removals(self.services_of(source), &what, change, leaves)?;
+        let what = format!("the instances of source {}", source_label(asked));
+        let removals = plan_removals(self.services_of(source), &what, change, leaves)?;
         if removals.is_empty() {
             return Ok(unchanged());
         }
+
         Ok(self.conclude(at, format!("remove {what}"), change, removals))
     }
 
     /// Records a change, and removes its instances.
-    fn conclude(&mut self, at: Position, what: String, change: &Change, all: Removals) -> Done {
+    fn conclude(
+        &mut self,
+        at: Position,
+        what: String,
+        change: &Change,
+        removals: Removals,
+    ) -> Done {
         let mut events = vec![Event::ClusterChanged(self.record_at(at, what, change))];
+
         let mut removed = 0;
-        for (name, ids) in all {
+        for (name, ids) in removals {
             removed += ids.len() as u32;
             let kind = InstanceChangeKind::Deregistered(change.author.identity.clone());
             events.extend(self.remove_synced(at, change.at_ms, kind, &name, &ids));
         }
+
         let outcome = Outcome::SourceChanged {
             changed: true,
             removed,
@@ -106,28 +122,29 @@ impl Registry {
     }
 }
 
-/// The instances that leave. Without `force`, each service must keep a ready instance.
-fn removals<'a>(
+/// Returns the instances that leave. Without `force`, each service must keep a ready instance.
+fn plan_removals<'a>(
     services: impl Iterator<Item = &'a Service>,
     what: &str,
     change: &Change,
     leaves: impl Fn(&Instance) -> bool,
 ) -> Result<Removals, Rejection> {
-    let mut all = Vec::new();
+    let mut removals = Vec::new();
     for service in services {
         if !change.force {
             service.check_ready_without(what, &leaves)?;
         }
+
         let leaving = service.instances().filter(|instance| leaves(instance));
         let ids: Vec<_> = leaving.map(|instance| instance.id().clone()).collect();
         if !ids.is_empty() {
-            all.push((service.name().clone(), ids));
+            removals.push((service.name().clone(), ids));
         }
     }
-    Ok(all)
+    Ok(removals)
 }
 
-fn name_of(asked: &RemoveSource) -> String {
+fn source_label(asked: &RemoveSource) -> String {
     match &asked.namespace {
         Some(namespace) => format!("{}/{namespace}", asked.source),
         None => asked.source.to_string(),

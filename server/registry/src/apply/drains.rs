@@ -30,24 +30,17 @@ impl Service {
         let Some(group) = self.instance(id).map(|instance| instance.group().clone()) else {
             return Ok(false);
         };
+
         let before = self.drains.get(id);
-        if before.is_some_and(|drain| drain.until_ms.is_none() && drain.process == process)
-            && for_ms.is_none()
-        {
+        let is_same = |drain: &Drain| drain.until_ms.is_none() && drain.process == process;
+        if for_ms.is_none() && before.is_some_and(is_same) {
             return Ok(false);
         }
+
         if before.is_none() && self.drains.len() >= DRAINS_MAX {
-            let absent = self.drains.iter();
-            let absent = absent.filter(|(id, _)| self.instance(id).is_none());
-            let oldest = absent.min_by_key(|(_, drain)| drain.at_ms);
-            let oldest = oldest.map(|(id, _)| id.clone());
-            self.drains.remove(&oldest.ok_or_else(|| Rejection::Full {
-                what: format!("the number of drained instances of service {}", self.name),
-                bound: DRAINS_MAX as u64,
-                remedy: "end drains, or tear the group down".to_owned(),
-                verb: Some(Verb::Undrain),
-            })?);
+            self.evict_drain()?;
         }
+
         let drain = Drain {
             group,
             at_ms: change.at_ms,
@@ -58,6 +51,27 @@ impl Service {
         };
         self.drains.insert(id.clone(), drain);
         Ok(true)
+    }
+
+    /// Makes room for a drain. Removes the oldest one whose instance is not registered.
+    fn evict_drain(&mut self) -> Result<(), Rejection> {
+        let oldest = self
+            .drains
+            .iter()
+            .filter(|(id, _)| self.instance(id).is_none())
+            .min_by_key(|(_, drain)| drain.at_ms)
+            .map(|(id, _)| id.clone());
+        let Some(oldest) = oldest else {
+            return Err(Rejection::Full {
+                what: format!("the number of drained instances of service {}", self.name),
+                bound: DRAINS_MAX as u64,
+                remedy: "end drains, or tear the group down".to_owned(),
+                verb: Some(Verb::Undrain),
+            });
+        };
+
+        self.drains.remove(&oldest);
+        Ok(())
     }
 
     /// Applies the drain of its id to an instance that registers. Ends the drain if the instance
@@ -71,7 +85,9 @@ impl Service {
             instance.force_drained = true;
             return;
         }
+
         self.drains.remove(&instance.id);
+
         let reason = format!("it registered in group {}", instance.group());
         let change = Change {
             reason: Reason::parse(&reason).unwrap_or_default(),

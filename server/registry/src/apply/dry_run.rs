@@ -18,12 +18,14 @@ impl Registry {
     /// The rejection that the command would get.
     pub fn plan(&self, command: &Command) -> Result<Outcome, Rejection> {
         self.check_cluster_version(command)?;
+
         let next = Position {
             index: self.applied().index.saturating_add(1),
             term: self.applied().term,
         };
         let mut scratch = self.clone();
         let mut outcome = scratch.apply(next, command).outcome?;
+
         match &mut outcome {
             Outcome::Registered { revision, lease } => {
                 *revision = self.latest(command);
@@ -36,12 +38,12 @@ impl Registry {
             | Outcome::Adjusted { revision, .. }
             | Outcome::Forgotten { revision, .. } => *revision = self.latest(command),
             Outcome::Shifted(routed) | Outcome::RolledBack(routed) => {
-                unmake(routed, next.revision(), self.latest(command));
+                hide_planned_revision(routed, next.revision(), self.latest(command));
             }
             Outcome::Rollout {
                 rollout, routed, ..
             } => {
-                unmake(routed, next.revision(), self.latest(command));
+                hide_planned_revision(routed, next.revision(), self.latest(command));
                 let rollout = Arc::make_mut(rollout);
                 for revision in [&mut rollout.id, &mut rollout.route_revision] {
                     if *revision == next.revision() {
@@ -60,16 +62,19 @@ impl Registry {
     /// The revision of the newest change to the services or routes that a
     /// command is about.
     fn latest(&self, command: &Command) -> Revision {
-        let revision = |name: &ServiceName| self.service(name).map(Service::revision);
-        let of = |name| revision(name).unwrap_or_default();
+        let revision_of = |name: &ServiceName| {
+            self.service(name)
+                .map(Service::revision)
+                .unwrap_or_default()
+        };
         match command {
-            Command::Register(asked) => of(&asked.service),
-            Command::RegisterBatch(asked) => of(&asked.first.service),
-            Command::SetStatus(asked) => of(&asked.lease.service),
-            Command::Deregister(asked) => of(&asked.lease.service),
-            Command::Teardown(asked) => of(&asked.service),
-            Command::AdjustInstance(asked) => of(&asked.service),
-            Command::SyncInstances(asked) => of(&asked.service),
+            Command::Register(asked) => revision_of(&asked.service),
+            Command::RegisterBatch(asked) => revision_of(&asked.first.service),
+            Command::SetStatus(asked) => revision_of(&asked.lease.service),
+            Command::Deregister(asked) => revision_of(&asked.lease.service),
+            Command::Teardown(asked) => revision_of(&asked.service),
+            Command::AdjustInstance(asked) => revision_of(&asked.service),
+            Command::SyncInstances(asked) => revision_of(&asked.service),
             Command::ExpireLeases(_)
             | Command::AllowSource(_)
             | Command::RemoveSource(_)
@@ -91,10 +96,11 @@ impl Registry {
 }
 
 /// Removes the invented revision from the answer of a dry run.
-fn unmake(routed: &mut Routed, made_up: Revision, latest: Revision) {
-    if routed.revision != made_up {
+fn hide_planned_revision(routed: &mut Routed, planned: Revision, latest: Revision) {
+    if routed.revision != planned {
         return;
     }
+
     routed.revision = latest;
     for change in &mut routed.changes {
         let change = Arc::make_mut(change);

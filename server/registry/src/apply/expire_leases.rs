@@ -1,7 +1,7 @@
 //! Applies the leader's decisions about leases. A lease that has changed since the decision is
 //! skipped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::command::{ExpireLeases, LEASES_PER_EXPIRY_MAX};
 use crate::model::event::{Event, InstanceChangeKind};
@@ -26,15 +26,17 @@ impl Registry {
             let rule = format!("must name at most {LEASES_PER_EXPIRY_MAX} leases");
             return Err(Invalid::new("leases", value, rule).into());
         }
-        let mut judged = ExpiryResult::default();
+
+        let mut result = ExpiryResult::default();
         let mut events = Vec::new();
         if asked.term == at.term {
-            judged.suspected = self.suspect(at, asked, &mut events);
-            judged.revived = self.revive(at, asked, &mut events);
-            judged.expired = self.expire(at, asked, &mut events);
+            result.suspected = self.suspect(at, asked, &mut events);
+            result.revived = self.revive(at, asked, &mut events);
+            result.expired = self.expire(at, asked, &mut events);
         }
-        judged.stale = count as u32 - judged.suspected - judged.revived - judged.expired;
-        let outcome = Outcome::LeasesExpired(judged);
+        result.stale = count as u32 - result.suspected - result.revived - result.expired;
+
+        let outcome = Outcome::LeasesExpired(result);
         Ok(Done {
             outcome,
             events: announce_once(events),
@@ -46,15 +48,19 @@ impl Registry {
         let mut suspected = 0;
         let mut reused = Vec::new();
         for key in &asked.suspect {
-            let trusted = |key| Some(self.leased_instance(key)?.suspect_since().is_none());
-            if trusted(key) != Some(true) {
+            let is_trusted = self
+                .leased_instance(key)
+                .is_some_and(|instance| instance.suspect_since().is_none());
+            if !is_trusted {
                 continue;
             }
+
             let exit = Exit {
                 at_ms: asked.at_ms,
                 code: None,
             };
             self.record_restart(&key.service, &key.instance, exit);
+
             if self.set_suspect(at, asked.at_ms, key, events, true) {
                 if self.has_lost_address(key) {
                     reused.push(key.clone());
@@ -64,6 +70,7 @@ impl Registry {
                 suspected += 1;
             }
         }
+
         events.extend(self.remove_reused(at, asked.at_ms, &reused));
         suspected
     }
@@ -71,8 +78,10 @@ impl Registry {
     fn revive(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let mut revived = 0;
         for key in &asked.revive {
-            let suspect = |key| Some(self.leased_instance(key)?.suspect_since().is_some());
-            if suspect(key) == Some(true) && self.set_suspect(at, asked.at_ms, key, events, false) {
+            let is_suspect = self
+                .leased_instance(key)
+                .is_some_and(|instance| instance.suspect_since().is_some());
+            if is_suspect && self.set_suspect(at, asked.at_ms, key, events, false) {
                 self.forget_restart(&key.service, &key.instance);
                 events.push(Event::LeaseRevived { key: key.clone() });
                 revived += 1;
@@ -82,18 +91,19 @@ impl Registry {
     }
 
     fn expire(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
-        let mut over: BTreeMap<&ServiceName, Vec<&InstanceId>> = BTreeMap::new();
+        let mut by_service: BTreeMap<&ServiceName, Vec<&InstanceId>> = BTreeMap::new();
         for expiry in &asked.expire {
             let since = self
                 .leased_instance(&expiry.key)
                 .and_then(|instance| instance.suspect_since());
             if since == Some(expiry.suspect_since) {
-                let instances = over.entry(&expiry.key.service).or_default();
+                let instances = by_service.entry(&expiry.key.service).or_default();
                 instances.push(&expiry.key.instance);
             }
         }
+
         let mut expired = 0;
-        for (service, mut instances) in over {
+        for (service, mut instances) in by_service {
             instances.sort_unstable();
             instances.dedup();
             expired += instances.len() as u32;
@@ -114,6 +124,7 @@ impl Registry {
         let Some(service) = self.service_mut(&key.service) else {
             return false;
         };
+
         events.extend(service.edit(&key.instance, |instance| {
             instance.suspect_since = if suspect { at.revision() } else { Revision(0) };
             instance.note_status(at_ms, None);
@@ -127,7 +138,7 @@ impl Registry {
 /// Keeps one [`Event::ServiceChanged`] for each service, because a command creates only one new
 /// view of a service.
 pub(crate) fn announce_once(events: Vec<Event>) -> Vec<Event> {
-    let mut changed = std::collections::BTreeSet::new();
+    let mut changed = BTreeSet::new();
     let mut kept = Vec::with_capacity(events.len());
     for event in events {
         match event {
@@ -137,6 +148,7 @@ pub(crate) fn announce_once(events: Vec<Event>) -> Vec<Event> {
             other => kept.push(other),
         }
     }
+
     kept.extend(changed.into_iter().map(Event::ServiceChanged));
     kept
 }

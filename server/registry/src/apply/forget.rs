@@ -18,6 +18,7 @@ impl Registry {
         if !(1..=SERVICES_PER_CHANGE_MAX).contains(&count) {
             return Err(Invalid::new("services", count, "must be 1 to 64").into());
         }
+
         let started = asked.change.started;
         let known = asked.services.iter().filter_map(|name| self.service(name));
         for service in known {
@@ -30,6 +31,7 @@ impl Registry {
                 });
             }
         }
+
         let mut forgotten = Vec::with_capacity(count);
         let mut events = Vec::with_capacity(count);
         for name in &asked.services {
@@ -40,17 +42,22 @@ impl Registry {
                 was_known = true;
                 events.push(Event::ServiceEnded(name.clone(), at.revision()));
             }
-            forgotten.extend(was_known.then(|| name.clone()));
+            if was_known {
+                forgotten.push(name.clone());
+            }
         }
+
         if !forgotten.is_empty() {
             let names: Vec<&str> = forgotten.iter().map(ServiceName::as_str).collect();
             let what = format!("forget {}", names.join(", "));
             let record = self.record_at(at, what, &asked.change);
             events.push(Event::ClusterChanged(record));
         }
-        let revision = at.revision();
-        let services = forgotten;
-        let outcome = Outcome::Forgotten { revision, services };
+
+        let outcome = Outcome::Forgotten {
+            revision: at.revision(),
+            services: forgotten,
+        };
         Ok(Done { outcome, events })
     }
 }

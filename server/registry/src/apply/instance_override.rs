@@ -23,8 +23,10 @@ impl Registry {
     ) -> Result<Done, Rejection> {
         let content = Asked::Adjust(asked.instance.clone(), asked.adjustment);
         let request = [(&asked.service, content)];
+
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
-            let service = (registry.service(&asked.service))
+            let service = registry
+                .service(&asked.service)
                 .ok_or_else(|| Missing::Service(asked.service.clone()))?;
             Ok(Outcome::Adjusted {
                 revision: service.revision,
@@ -32,6 +34,7 @@ impl Registry {
                 warnings: service.replaced_since(earlier).into_iter().collect(),
             })
         };
+
         let carry_out = |registry: &mut Self| registry.set_on_instance(at, asked);
         self.answer_once(at, &asked.change, &request, repeat, carry_out)
     }
@@ -41,22 +44,25 @@ impl Registry {
         let service = self
             .service_mut(&asked.service)
             .ok_or_else(|| Missing::Service(asked.service.clone()))?;
-        let is_drained = asked.adjustment == Adjustment::Undrain && service.drains.contains_key(id);
-        if service.instance(id).is_none() && !is_drained {
+
+        let ends_drain = asked.adjustment == Adjustment::Undrain && service.drains.contains_key(id);
+        if service.instance(id).is_none() && !ends_drain {
             return Err(Rejection::NotFound(Missing::Instance {
                 service: asked.service.clone(),
                 instance: id.clone(),
             }));
         }
         expect(service, asked.expected)?;
-        if matches!(
+
+        let is_drain = matches!(
             asked.adjustment,
             Adjustment::Drain(_) | Adjustment::DrainProcess(_)
-        ) && !asked.change.force
-        {
+        );
+        if is_drain && !asked.change.force {
             let what = format!("instance {id}");
             service.check_ready_without(&what, |instance| instance.id() == id)?;
         }
+
         let events = service.adjust(at.revision(), asked)?;
         let instance = service.instance(id).cloned();
         let warnings = instance.iter().flat_map(|instance| warn(service, instance));
@@ -84,26 +90,30 @@ impl Service {
             ),
             Adjustment::Undrain => (ChangeKind::Undrain, self.drains.remove(id).is_some()),
             Adjustment::Capacity(capacity) => {
-                let own = self
+                let declared = self
                     .instance(id)
                     .map(|instance| instance.declared_capacity());
-                let new = capacity.or(own).unwrap_or_default().get();
+                let new = capacity.or(declared).unwrap_or_default().get();
                 what = format!("{id}: {new}");
-                let is_other = |instance: &Instance| instance.capacity_override != capacity;
-                let is_changed = self.instance(id).is_some_and(|instance| is_other(instance));
+
+                let is_changed = self
+                    .instance(id)
+                    .is_some_and(|instance| instance.capacity_override != capacity);
                 (ChangeKind::Capacity, is_changed)
             }
         };
         if !is_changed {
             return Ok(Vec::new());
         }
-        let held = self.drains.contains_key(id);
+
+        let is_drained = self.drains.contains_key(id);
         let leaving = self.edit(id, |instance| {
-            instance.force_drained = held;
+            instance.force_drained = is_drained;
             if let Adjustment::Capacity(capacity) = asked.adjustment {
                 instance.capacity_override = capacity;
             }
         });
+
         self.revision = at;
         self.note(at, kind, what, &asked.change);
         Ok(leaving.into_iter().chain(self.changed()).collect())
@@ -130,13 +140,12 @@ fn warn(service: &Service, instance: &Instance) -> Vec<Notice> {
     if weight == 0 || carrying.contains(&group) {
         return Vec::new();
     }
+
     let carrying: Vec<&str> = carrying.into_iter().map(GroupName::as_str).collect();
-    vec![
-        format!(
-            "group {group} has weight {}% and no ready instance: its calls go to {}",
-            percent(weight),
-            carrying.join(", ")
-        )
-        .into(),
-    ]
+    let text = format!(
+        "group {group} has weight {}% and no ready instance: its calls go to {}",
+        percent(weight),
+        carrying.join(", ")
+    );
+    vec![text.into()]
 }

@@ -43,8 +43,10 @@ impl Registry {
         if at.index <= applied.index {
             return Err(NotLater { asked: at, applied });
         }
+
         self.skip(at);
         self.pause_restored_rollouts(at);
+
         for service in self.service_names() {
             let canary = self.canary_for_view(&service);
             if let Some(service) = self.service_mut(&service) {
@@ -64,9 +66,10 @@ impl Registry {
     pub fn suspect_all(&mut self) {
         let since = self.applied().revision();
         for service in self.service_names() {
-            let service = self.service_mut(&service);
-            let instances = service.map(|service| service.instances.iter_mut());
-            for instance in instances.into_iter().flatten() {
+            let Some(service) = self.service_mut(&service) else {
+                continue;
+            };
+            for instance in service.instances.iter_mut() {
                 Arc::make_mut(instance).suspect_since = since;
             }
         }

@@ -28,7 +28,7 @@ use crate::model::text::Reason;
 use crate::model::validation_error::Invalid;
 
 /// The number of instances on each side of a new one that are compared with it.
-const NEAR: usize = 8;
+const NEIGHBOURS_COMPARED: usize = 8;
 
 impl Registry {
     /// Registers an instance, and `others` with the same attributes.
@@ -38,60 +38,38 @@ impl Registry {
         asked: &Register,
         others: &[BatchInstance],
     ) -> Result<Done, Rejection> {
-        let forget = self.check_registration(asked, others)?;
-        // The number of instances of this command that take each address from earlier
-        // registrations.
-        let mut taken = self.shared_addresses(asked, others)?;
+        let evicted_group = self.check_registration(asked, others)?;
+        let shared_addresses = self.shared_addresses(asked, others)?;
+
         for id in iter::once(&asked.instance.id).chain(others.iter().map(|other| &other.id)) {
             self.record_registration(asked, id);
         }
+
         let (service, addresses) = self.service_or_new(&asked.service);
         let attributes = service.share(
             &asked.instance.id,
             SharedAttributes::new(&asked.instance, asked.ttl),
         );
-        if let Some(group) = forget {
+        if let Some(group) = evicted_group {
             service.remove_group(&group);
         }
+
         let mut events = Vec::with_capacity(others.len() + 4);
         let mut instances = Vec::with_capacity(others.len() + 1);
         let first = BatchInstance::from(asked.instance.clone());
         let process = (asked.instance.process_id, asked.instance.first_lease);
-        for own in iter::once(first).chain(others.iter().cloned()) {
-            let instance = Instance::new(own, process, attributes.clone(), at.revision());
+        for member in iter::once(first).chain(others.iter().cloned()) {
+            let instance = Instance::new(member, process, attributes.clone(), at.revision());
             let added = insert_instance(service, addresses, instance, asked.at_ms, &mut events);
             instances.push(added);
         }
-        let known = asked.known_route.as_deref();
-        let older = known.and_then(|known| service.older_guess(known));
-        match older.as_ref().or(known) {
-            Some(known) if takes_effect(service, asked.at_ms, known) => {
-                recover(service, at.revision(), asked.at_ms, known);
-            }
-            _ if service.route.is_none() => {
-                for instance in &instances {
-                    create_route(service, at.revision(), instance.id(), asked.at_ms);
-                }
-            }
-            Some(known) => service.remember_report(known),
-            None => {}
-        }
+
+        settle_route(service, at.revision(), asked, &instances);
         service.revision = at.revision();
         let changed = service.changed();
-        // All instances of the command have one process, so they take an address from the same
-        // instances. Without a process id, only equal ids have one process. So two instances are
-        // enough at each address.
-        let takes = |instance: &&Arc<Instance>| {
-            let taken = taken.get_mut(instance.address());
-            taken.is_some_and(|count| {
-                *count += 1;
-                *count <= 2
-            })
-        };
-        let losing = instances.iter().filter(takes);
-        let (suspect, trusted): (Vec<_>, Vec<_>) = losing
-            .map(|instance| self.lose_address_to(&asked.service, instance))
-            .unzip();
+
+        let (suspect, trusted) = self.take_addresses(&asked.service, &instances, shared_addresses);
+
         events.push(Event::InstancesChanged(Arc::new(InstanceChange {
             revision: at.revision(),
             at_ms: asked.at_ms,
@@ -100,16 +78,48 @@ impl Registry {
             instances,
         })));
         events.extend(changed);
-        let suspect: Vec<LeaseKey> = suspect.into_iter().flatten().collect();
-        let trusted = trusted.into_iter().flatten();
-        events.extend(trusted.map(|key| Event::AddressReused { key }));
+        events.extend(trusted.into_iter().map(|key| Event::AddressReused { key }));
+
         if !suspect.is_empty() {
             events.extend(self.remove_reused(at, asked.at_ms, &suspect));
             events = announce_once(events);
         }
-        let (revision, lease) = (at.revision(), at.revision());
-        let outcome = Outcome::Registered { revision, lease };
+
+        let outcome = Outcome::Registered {
+            revision: at.revision(),
+            lease: at.revision(),
+        };
         Ok(Done { outcome, events })
+    }
+
+    /// Takes the addresses of new instances from earlier registrations. Returns the suspect leases
+    /// and the trusted leases that lose an address.
+    ///
+    /// `takers` has a counter for each address at which instances were registered before.
+    fn take_addresses(
+        &mut self,
+        service: &ServiceName,
+        instances: &[Arc<Instance>],
+        mut takers: BTreeMap<Address, usize>,
+    ) -> (Vec<LeaseKey>, Vec<LeaseKey>) {
+        let mut all_suspect = Vec::new();
+        let mut all_trusted = Vec::new();
+        for instance in instances {
+            let Some(count) = takers.get_mut(instance.address()) else {
+                continue;
+            };
+
+            // All instances of the command have one process, so they take an address from the same
+            // instances. Without a process id, only equal ids have one process. So two instances
+            // are enough at each address.
+            *count += 1;
+            if *count <= 2 {
+                let (suspect, trusted) = self.lose_address_to(service, instance);
+                all_suspect.extend(suspect);
+                all_trusted.extend(trusted);
+            }
+        }
+        (all_suspect, all_trusted)
     }
 
     pub(crate) fn set_status(
@@ -123,11 +133,13 @@ impl Registry {
             instance: key.instance.clone(),
             lease: key.lease,
         })?;
+
         // A replica that hung may deliver an earlier report late.
         let unchanged = match asked.sequence {
             0 => held.declared_status == asked.status,
             sequence => sequence <= held.status_sequence,
         };
+
         let mut events = Vec::new();
         let mut revision = Revision::default();
         if let Some(service) = self.service_mut(&key.service) {
@@ -143,6 +155,7 @@ impl Registry {
             }
             revision = service.revision;
         }
+
         let outcome = Outcome::StatusSet { revision };
         Ok(Done { outcome, events })
     }
@@ -156,6 +169,7 @@ impl Registry {
                 existed: false,
             });
         }
+
         if asked.exit_code.is_some() {
             let exit = Exit {
                 at_ms: asked.at_ms,
@@ -163,6 +177,7 @@ impl Registry {
             };
             self.record_restart(&key.service, &key.instance, exit);
         }
+
         let kind = InstanceChangeKind::Deregistered(asked.identity.clone());
         Done {
             outcome: Outcome::Deregistered {
@@ -192,6 +207,7 @@ impl Registry {
         let Some((service, addresses)) = self.service_with_addresses(name) else {
             return Vec::new();
         };
+
         let mut events = Vec::with_capacity(ids.len() + 2);
         let mut instances = Vec::with_capacity(ids.len());
         for id in ids {
@@ -203,6 +219,7 @@ impl Registry {
                 instances.push(instance);
             }
         }
+
         events.push(Event::InstancesChanged(Arc::new(InstanceChange {
             revision: at.revision(),
             at_ms,
@@ -210,6 +227,7 @@ impl Registry {
             kind,
             instances,
         })));
+
         service.revision = at.revision();
         events.extend(service.changed());
         self.remove_if_ended(name);
@@ -224,20 +242,24 @@ impl Registry {
         others: &[BatchInstance],
     ) -> Result<Option<GroupName>, Rejection> {
         let spec = &asked.instance;
-        let mut all = iter::once(spec.status).chain(others.iter().map(|other| other.status));
-        if all.any(|status| status == DeclaredStatus::Draining) {
+        let mut statuses = iter::once(spec.status).chain(others.iter().map(|other| other.status));
+        if statuses.any(|status| status == DeclaredStatus::Draining) {
             return Err(Invalid::new("status", "DRAINING", "must be READY or STARTING").into());
         }
+
         let mut ids = BTreeSet::from([&spec.id]);
         if let Some(repeated) = others.iter().find(|other| !ids.insert(&other.id)) {
             return Err(Invalid::new("others.id", &repeated.id, "must occur only once").into());
         }
+
         if spec.group.is_remote() {
             return Err(Rejection::GroupRemote(spec.group.clone()));
         }
+
         let Some(service) = self.service(&asked.service) else {
             return self.check_room_for_service().map(|()| None);
         };
+
         let ids: Vec<&InstanceId> = ids.into_iter().collect();
         let mut registered = ids.iter().filter_map(|id| service.instance(id));
         if let Some(synced) = registered.find(|instance| instance.origin().is_some()) {
@@ -246,6 +268,7 @@ impl Registry {
                 instance: synced.id().clone(),
             });
         }
+
         check_room(service, &ids, &spec.metadata)?;
         if service
             .group(&spec.group)
@@ -259,9 +282,11 @@ impl Registry {
         room_for_group(service, &spec.group)
     }
 
-    /// The addresses of a registration at which instances are registered already, each with 0.
-    /// Checks the number of instances of the service at each address: all of them lose it to the
-    /// next process that registers there.
+    /// Returns the addresses of a registration at which instances are registered already, each with
+    /// a counter of 0 for [`Self::take_addresses`].
+    ///
+    /// Limits the number of instances of the service at each address, because all of them lose it
+    /// to the next process that registers there.
     fn shared_addresses(
         &self,
         asked: &Register,
@@ -271,6 +296,7 @@ impl Registry {
         let others = others.iter().map(|other| (&other.address, &other.id));
         let mut new: Vec<(&Address, &InstanceId)> = iter::once(first).chain(others).collect();
         new.sort_unstable();
+
         let mut shared = BTreeMap::new();
         for new in new.chunk_by(|(one, _), (other, _)| one == other) {
             let (address, _) = new[0];
@@ -284,6 +310,7 @@ impl Registry {
                 count += registered.filter(is_other).count();
                 shared.insert(address.clone(), 0);
             }
+
             if count > INSTANCES_PER_ADDRESS_MAX {
                 return Err(Rejection::Full {
                     what: format!(
@@ -312,6 +339,30 @@ impl Registry {
     }
 }
 
+/// Recovers the route that a registration reports, or creates the first route of the service.
+fn settle_route(
+    service: &mut Service,
+    at: Revision,
+    asked: &Register,
+    instances: &[Arc<Instance>],
+) {
+    let known = asked.known_route.as_deref();
+    let older = known.and_then(|known| service.older_guess(known));
+
+    match older.as_ref().or(known) {
+        Some(known) if takes_effect(service, asked.at_ms, known) => {
+            recover(service, at, asked.at_ms, known);
+        }
+        _ if service.route.is_none() => {
+            for instance in instances {
+                create_route(service, at, instance.id(), asked.at_ms);
+            }
+        }
+        Some(known) => service.remember_report(known),
+        None => {}
+    }
+}
+
 /// Adds an instance. Replaces an instance with the same id.
 fn insert_instance(
     service: &mut Service,
@@ -325,7 +376,9 @@ fn insert_instance(
         addresses.remove(&service.name, before);
         let key = before.lease_key(&service.name);
         events.push(Event::LeaseEnded { key });
-        // These survive a new registration in the same group.
+
+        // The capacity override and the time since which the instance is not ready survive a new
+        // registration in the same group.
         if before.group() == instance.group() {
             instance.capacity_override = before.capacity_override;
             instance.not_ready = before.not_ready.as_ref().map(|old| {
@@ -336,6 +389,7 @@ fn insert_instance(
             });
         }
     }
+
     instance.note_status(at_ms, None);
     service.inherit_drain(&mut instance, at_ms);
     events.push(Event::LeaseGranted {
@@ -344,9 +398,11 @@ fn insert_instance(
         zone: instance.zone().clone(),
         leaving: instance.force_drained,
     });
+
     addresses.insert(&service.name, &instance);
     let instance = Arc::new(instance);
     service.insert(Arc::clone(&instance));
+
     if let Some(before) = before {
         service.remove_group_if_unused(before.group());
     }
@@ -356,15 +412,20 @@ fn insert_instance(
 /// Gives all traffic to the group of an instance, if it is READY and the service has no route. A
 /// release that never becomes ready must not make the next one dark.
 pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64) {
-    let Some(instance) = service.instance(id).filter(|_| service.route.is_none()) else {
+    if service.route.is_some() {
+        return;
+    }
+    let Some(instance) = service.instance(id) else {
         return;
     };
+
     let group = service.group(instance.group());
     if instance.declared_status != DeclaredStatus::Ready
         || group.is_none_or(|group| group.retiring || group.name.is_remote())
     {
         return;
     }
+
     let new = NewRoute {
         route: Arc::new(Route::whole(
             instance.group().clone(),
@@ -383,11 +444,12 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
 impl Service {
     /// Returns the attributes of a new instance. They share memory with instances near it in the
     /// list.
-    pub(super) fn share(&self, id: &InstanceId, all: SharedAttributes) -> Attributes {
+    pub(super) fn share(&self, id: &InstanceId, attributes: SharedAttributes) -> Attributes {
         let position = self
             .instances
             .partition_point(|instance| instance.id() < id);
-        let end = self.instances.len().min(position + NEAR);
-        Attributes::sharing(all, &self.instances[position.saturating_sub(NEAR)..end])
+        let start = position.saturating_sub(NEIGHBOURS_COMPARED);
+        let end = self.instances.len().min(position + NEIGHBOURS_COMPARED);
+        Attributes::sharing(attributes, &self.instances[start..end])
     }
 }

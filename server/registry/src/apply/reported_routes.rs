@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use crate::model::command::{Change, KnownRoute};
 use crate::model::group::Group;
-use crate::model::history::ChangeKind;
+use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::limits::GROUPS_MAX;
 use crate::model::name::GroupName;
 use crate::model::policy::RoutePolicy;
@@ -35,26 +35,35 @@ const REPORTS_WITHIN_MS: u64 = 10 * 60 * 1_000;
 /// service has no route, a route from a later first registration, or a route
 /// from an older report of the same cluster. `at_ms` is the time of the report.
 pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
-    let only = service
-        .history
-        .back()
-        .filter(|_| service.history.len() == 1);
-    // The clocks of two replicas may differ.
-    if only.is_some_and(|first| at_ms.abs_diff(first.at_ms) > REPORTS_WITHIN_MS) {
+    let only_change = match service.history.len() {
+        1 => service.history.back(),
+        _ => None,
+    };
+
+    // The clocks of two replicas may differ, so a report can be older than the change.
+    if only_change.is_some_and(|first| at_ms.abs_diff(first.at_ms) > REPORTS_WITHIN_MS) {
         return false;
     }
-    let replaces = match only.map(|change| (change.kind, change.at_ms)) {
-        _ if service.is_confirmed || service.known_route.is_some() => false,
+    if service.is_confirmed || service.known_route.is_some() {
+        return false;
+    }
+
+    let replaces = match only_change {
+        Some(first) => replaces_first_route(known, first),
         None => service.history.is_empty(),
-        Some((ChangeKind::Created, at_ms)) => known.told_at_ms <= at_ms,
-        Some((
-            ChangeKind::Recovered {
-                cluster,
-                revision,
-                first_registration_at_ms,
-            },
-            _,
-        )) => match (first_registration_at_ms, known.first_registration_at_ms) {
+    };
+    replaces && can_have_groups(service, &known.route())
+}
+
+/// Whether a reported route wins against the route that the change `first` has set.
+fn replaces_first_route(known: &KnownRoute, first: &RouteChange) -> bool {
+    match first.kind {
+        ChangeKind::Created => known.told_at_ms <= first.at_ms,
+        ChangeKind::Recovered {
+            cluster,
+            revision,
+            first_registration_at_ms,
+        } => match (first_registration_at_ms, known.first_registration_at_ms) {
             (Some(current), Some(reported)) => {
                 reported < current || (reported == current && known.is_guess())
             }
@@ -62,10 +71,13 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
             (None, Some(_)) => false,
             (None, None) => cluster == known.cluster && revision < known.revision,
         },
-        Some(_) => false,
-    };
-    let route = known.route();
-    // The group itself is removed with its last instance.
+        _ => false,
+    }
+}
+
+/// Whether the service has room for the groups of a route, and all of them may get calls.
+fn can_have_groups(service: &Service, route: &Route) -> bool {
+    // A group is removed with its last instance, so only the history may show its teardown.
     let was_torn_down = |name: &GroupName| {
         service.other_changes().any(|change| {
             change.kind == ChangeKind::Teardown && change.subject.as_deref() == Some(name.as_str())
@@ -73,9 +85,9 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
     };
     let is_retiring =
         |name| service.group(name).is_some_and(|group| group.retiring) || was_torn_down(name);
+
     let groups: BTreeSet<_> = service.groups.keys().chain(route.groups()).collect();
-    replaces
-        && groups.len() <= GROUPS_MAX
+    groups.len() <= GROUPS_MAX
         && !route
             .groups()
             .any(|name| is_retiring(name) || name.is_remote())
@@ -93,19 +105,15 @@ pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &K
     if let Some(first) = service.history.back() {
         change.at_ms = change.at_ms.min(first.at_ms);
     }
-    service.history.clear();
-    service.route = None;
-    for group in service.groups.values_mut() {
-        group.had_weight = false;
-        group.release_number = 0;
-        group.rolled_back_by = None;
-    }
-    service.removed_rollbacks.clear();
+
+    clear_route(service);
+
     let route = Arc::new(known.route());
     for name in route.groups() {
         let group = service.groups.entry(name.clone());
         group.or_insert_with_key(|name| Group::new(name.clone(), at));
     }
+
     let kind = ChangeKind::Recovered {
         cluster: known.cluster,
         revision: known.revision,
@@ -117,22 +125,42 @@ pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &K
         restored: None,
     };
     let recovery = service.set_route(at, new, &change);
+
     service.baseline = known.baseline;
     for (name, number) in known.release_order.iter().zip(1..) {
         if let Some(group) = service.groups.get_mut(name) {
             group.release_number = number;
         }
     }
+
     // Remove groups without instances that only an older report named.
     let is_named = |name: &GroupName| route.groups().any(|named| named == name);
-    (service.groups).retain(|name, group| group.instances > 0 || is_named(name));
+    service
+        .groups
+        .retain(|name, group| group.instances > 0 || is_named(name));
+
     let rolled_back = known.rolled_back.iter().filter(|name| !is_named(name));
     for name in rolled_back.take(GROUPS_MAX) {
         let mark = Arc::clone(&recovery);
         match service.groups.get_mut(name) {
             Some(group) => group.rolled_back_by = Some(mark),
-            None => drop(service.removed_rollbacks.insert(name.clone(), mark)),
+            None => {
+                service.removed_rollbacks.insert(name.clone(), mark);
+            }
         }
+    }
+}
+
+/// Removes the route, its history, and what the groups remember of it.
+fn clear_route(service: &mut Service) {
+    service.history.clear();
+    service.route = None;
+    service.removed_rollbacks.clear();
+
+    for group in service.groups.values_mut() {
+        group.had_weight = false;
+        group.release_number = 0;
+        group.rolled_back_by = None;
     }
 }
 
@@ -174,14 +202,18 @@ impl Service {
     /// The current guess, if it wins against the guess `known` of another group. It is then stored
     /// again, so that [`Service::is_route_guessed`] sees that group.
     pub(crate) fn older_guess(&self, known: &KnownRoute) -> Option<KnownRoute> {
-        let (since_ms, weights) = (self.guessed_since_ms()?, &self.route()?.weights);
+        let since_ms = self.guessed_since_ms()?;
+        let weights = &self.route()?.weights;
+
         let wins = known.is_guess()
             && *weights != known.weights
             && Some(since_ms) <= known.first_registration_at_ms;
-        weights
-            .only()
-            .filter(|_| wins)
-            .map(|group| KnownRoute::guess(group.clone(), since_ms))
+        if !wins {
+            return None;
+        }
+
+        let group = weights.only()?;
+        Some(KnownRoute::guess(group.clone(), since_ms))
     }
 
     fn guessed_since_ms(&self) -> Option<u64> {
@@ -198,17 +230,19 @@ impl Service {
     /// Whether the route is a guess: several groups appeared at once, without a known route.
     /// False after an operator has changed or confirmed it.
     pub fn is_route_guessed(&self) -> bool {
-        let first = self.history.back().filter(|_| !self.is_confirmed);
-        first.is_some_and(|first| {
-            let mut others = self.groups().filter(|group| !group.had_weight);
-            others.any(|group| {
-                !group.retiring
-                    && match first.kind {
-                        ChangeKind::Created => group.created == first.revision,
-                        _ => self.guessed_since_ms().is_some() && group.created <= first.revision,
-                    }
-            })
-        })
+        if self.is_confirmed {
+            return false;
+        }
+        let Some(first) = self.history.back() else {
+            return false;
+        };
+
+        let appeared_with_route = |group: &Group| match first.kind {
+            ChangeKind::Created => group.created == first.revision,
+            _ => self.guessed_since_ms().is_some() && group.created <= first.revision,
+        };
+        self.groups()
+            .any(|group| !group.had_weight && !group.retiring && appeared_with_route(group))
     }
 
     /// Whether several groups have weight by a route of a lost cluster, and no operator has changed
@@ -257,8 +291,9 @@ impl Service {
 
     /// Stores a reported route if it is newer than the newest known one.
     pub(crate) fn remember_report(&mut self, reported: &KnownRoute) {
-        let newest = self.known_route.as_mut();
-        if let Some(newest) = newest.filter(|known| known.revision < reported.revision) {
+        if let Some(newest) = &mut self.known_route
+            && newest.revision < reported.revision
+        {
             *newest = Arc::new(reported.clone());
         }
     }

@@ -27,6 +27,7 @@ impl Registry {
             }
             [] => format!("{verb} no identity"),
         };
+
         self.change_cluster_once(&asked.change, what, |registry| {
             registry.set_revoked(at, asked)
         })
@@ -38,43 +39,55 @@ impl Registry {
             restore,
             change,
         } = asked;
-        let changes =
+
+        let is_affected =
             |identity: &&Identity| self.cluster.revoked.contains_key(*identity) == *restore;
-        let identities: BTreeSet<&Identity> = identities.iter().filter(changes).collect();
-        let (replaced, removed) = if *restore {
-            (Vec::new(), Vec::new())
-        } else {
-            let removed = self.registered_by(&identities);
-            (
-                self.check_revocation(&identities, &removed, change)?,
-                removed,
-            )
-        };
-        let mut events = Vec::with_capacity(identities.len());
-        let restored = replaced.iter().map(|identity| (identity, true));
-        for (identity, restore) in
-            restored.chain(identities.iter().map(|identity| (*identity, *restore)))
-        {
-            let verb = if restore { "restore" } else { "revoke" };
-            let record = self.record_at(at, format!("{verb} {identity}"), change);
-            events.push(Event::ClusterChanged(Arc::clone(&record)));
-            let revoked = &mut Arc::make_mut(&mut self.cluster).revoked;
-            if restore {
-                revoked.remove(identity)
-            } else {
-                revoked.insert(identity.clone(), record)
-            };
-        }
+        let identities: BTreeSet<&Identity> = identities.iter().filter(is_affected).collect();
         let changed = !identities.is_empty();
-        for of_service in removed.chunk_by(|a, b| a.service == b.service) {
-            let ids: Vec<&InstanceId> = of_service.iter().map(|key| &key.instance).collect();
-            let kind = InstanceChangeKind::Revoked(change.author.identity.clone());
-            events.extend(self.remove(at, change.at_ms, kind, &of_service[0].service, &ids));
+
+        let mut removed = Vec::new();
+        let mut replaced = Vec::new();
+        if !*restore {
+            removed = self.registered_by(&identities);
+            replaced = self.check_revocation(&identities, &removed, change)?;
         }
+
+        let mut events = Vec::with_capacity(identities.len());
+        for identity in &replaced {
+            events.push(self.restore_identity(at, identity, change));
+        }
+        for identity in identities {
+            let event = if *restore {
+                self.restore_identity(at, identity, change)
+            } else {
+                self.revoke_identity(at, identity, change)
+            };
+            events.push(event);
+        }
+
+        for leases in removed.chunk_by(|a, b| a.service == b.service) {
+            let ids: Vec<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
+            let kind = InstanceChangeKind::Revoked(change.author.identity.clone());
+            events.extend(self.remove(at, change.at_ms, kind, &leases[0].service, &ids));
+        }
+
         Ok(Done {
             outcome: Outcome::Revoked { changed, removed },
             events,
         })
+    }
+
+    fn revoke_identity(&mut self, at: Position, identity: &Identity, change: &Change) -> Event {
+        let record = self.record_at(at, format!("revoke {identity}"), change);
+        let revoked = &mut Arc::make_mut(&mut self.cluster).revoked;
+        revoked.insert(identity.clone(), Arc::clone(&record));
+        Event::ClusterChanged(record)
+    }
+
+    fn restore_identity(&mut self, at: Position, identity: &Identity, change: &Change) -> Event {
+        let record = self.record_at(at, format!("restore {identity}"), change);
+        Arc::make_mut(&mut self.cluster).revoked.remove(identity);
+        Event::ClusterChanged(record)
     }
 
     /// Checks identities that are not revoked yet. If the list is full, returns the entries to
@@ -86,23 +99,28 @@ impl Registry {
         removed: &[LeaseKey],
         change: &Change,
     ) -> Result<Vec<Identity>, Rejection> {
-        let own = |identity: &&&Identity| has_name(&change.author.identity, identity);
-        if let Some(own) = identities.iter().find(own) {
-            return Err(Rejection::OwnIdentity(Identity::clone(own)));
-        }
-        let of_services = removed.chunk_by(|a, b| a.service == b.service);
-        for leases in of_services.filter(|_| !change.force) {
-            let ids: BTreeSet<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
-            if let Some(service) = self.service(&leases[0].service) {
-                let what = "the instances of this identity";
-                service.check_ready_without(what, |instance| ids.contains(instance.id()))?;
+        for &identity in identities {
+            if has_name(&change.author.identity, identity) {
+                return Err(Rejection::OwnIdentity(identity.clone()));
             }
         }
+
+        if !change.force {
+            for leases in removed.chunk_by(|a, b| a.service == b.service) {
+                let ids: BTreeSet<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
+                if let Some(service) = self.service(&leases[0].service) {
+                    let what = "the instances of this identity";
+                    service.check_ready_without(what, |instance| ids.contains(instance.id()))?;
+                }
+            }
+        }
+
         let revoked = &self.cluster.revoked;
         let excess = (revoked.len() + identities.len()).saturating_sub(REVOKED_MAX);
         if excess == 0 {
             return Ok(Vec::new());
         }
+
         let is_by_revoked = |(_, change): &(&Identity, &Arc<ClusterChange>)| {
             let author = &change.author.identity;
             self.check_identity(author).is_err()
@@ -119,6 +137,7 @@ impl Registry {
                 verb: Some(Verb::RestoreIdentity),
             });
         }
+
         Ok(replaced
             .into_iter()
             .map(|(identity, _)| identity.clone())
@@ -131,12 +150,15 @@ impl Registry {
             let owner = instance.registered_by();
             identities.iter().any(|identity| has_name(owner, identity))
         };
-        let services = self.services();
-        let found = services.flat_map(|service| {
-            let instances = service.instances().filter(is_theirs);
-            instances.map(|instance| instance.lease_key(service.name()))
-        });
-        found.collect()
+
+        self.services()
+            .flat_map(|service| {
+                service
+                    .instances()
+                    .filter(is_theirs)
+                    .map(|instance| instance.lease_key(service.name()))
+            })
+            .collect()
     }
 }
 

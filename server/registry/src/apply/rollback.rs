@@ -85,13 +85,16 @@ pub(crate) fn plan(
     let tallies = service.tally();
     let guard = CapacityGuard::new(service, current, &tallies);
     let shortages = |route: &Route, min_ready| {
-        let weights = route.weights.iter();
-        let shortages =
-            weights.filter_map(|(group, weight)| guard.shortage(group, weight, min_ready, false));
-        let told = shortages.map(|shortage| Notice::from(shortage.to_string()));
-        told.collect::<Vec<_>>()
+        route
+            .weights
+            .iter()
+            .filter_map(|(group, weight)| guard.shortage(group, weight, min_ready, false))
+            .map(|shortage| Notice::from(shortage.to_string()))
+            .collect::<Vec<_>>()
     };
-    let (mut rolled_back, mut named) = (Vec::new(), None);
+
+    let mut rolled_back = Vec::new();
+    let mut named = None;
     let mut earlier = match &asked.undo {
         Undo::Group(group) => {
             rolled_back = to_take_back(service, group.as_ref());
@@ -99,14 +102,15 @@ pub(crate) fn plan(
             if named.is_none() {
                 check_no_newer_rule(service, current, &rolled_back)?;
             }
+
             let has_rules = named.is_some_and(|name| current.rules.names(name));
             match already_undone(service, current, named) {
                 None => without_group(service, current, named, force)?,
-                Some(told) if rolled_back.is_empty() && !has_rules => {
+                Some(notice) if rolled_back.is_empty() && !has_rules => {
                     return Ok(Planned {
                         new: None,
                         rolled_back,
-                        warnings: [vec![told], shortages(current, Some(1))].concat(),
+                        warnings: [vec![notice], shortages(current, Some(1))].concat(),
                     });
                 }
                 Some(_) => same_weights(service, current, &rolled_back),
@@ -115,24 +119,22 @@ pub(crate) fn plan(
         Undo::LastChange => before_last_change(service, current)?,
         Undo::Since(revision) => at_revision(service, *revision)?,
     };
+
     let route = earlier.route;
     let has_destination =
         takes_calls(&route, &tallies) || fails_over(service, &route, &rolled_back);
     if !force && route.weights != current.weights && !has_destination {
         return Err(none_ready(service, current, &route));
     }
+
+    // If the route stays, no group gains calls, so one ready instance is enough for each.
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
     if takes_calls(&route, &tallies) && check_ready(service, current, &route, &rolled_back).is_err()
     {
-        let text = format!(
-            "the instances of {} are suspect. If they are down, calls fail or go to other groups, also \
-             dark ones",
-            list(groups(&route).iter()),
-        );
-        let status = NextStep::new("To check that", Verb::Status).service(service.name());
-        earlier.warnings.push(Notice::new(text, status));
+        earlier.warnings.push(suspect_warning(service, &route));
     }
+
     let stays = |name: &GroupName| Some(name) != named && !rolled_back.contains(name);
     let route = Arc::new(route.keep_rules(stays));
     Ok(Planned {
@@ -146,6 +148,17 @@ pub(crate) fn plan(
     })
 }
 
+/// The warning that the groups with weight have only SUSPECT instances.
+fn suspect_warning(service: &Service, route: &Route) -> Notice {
+    let text = format!(
+        "the instances of {} are suspect. If they are down, calls fail or go to other groups, also \
+         dark ones",
+        list(groups(route).iter()),
+    );
+    let status = NextStep::new("To check that", Verb::Status).service(service.name());
+    Notice::new(text, status)
+}
+
 // === one group ===
 
 /// The groups that the rollback of `group` marks as rolled back.
@@ -154,27 +167,39 @@ pub(crate) fn plan(
 /// standby group is not. An operator may name it by mistake as the release to return to, and it
 /// must stay available for that.
 fn to_take_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
-    let last = service.last_raise.as_ref();
-    let last = last.filter(|last| group.is_none() && !last.is_return);
+    let last = service
+        .last_raise
+        .as_ref()
+        .filter(|last| group.is_none() && !last.is_return);
     let raised = last.into_iter().flat_map(|last| last.change.raised());
     let can_be_marked = |name: &&GroupName| {
         let state = service.group_state(name);
         matches!(state, Some(GroupState::Active | GroupState::Dark))
     };
-    let meant = group.into_iter().chain(raised);
-    meant.filter(can_be_marked).cloned().collect()
+
+    group
+        .into_iter()
+        .chain(raised)
+        .filter(can_be_marked)
+        .cloned()
+        .collect()
 }
 
 /// The current route, for the rollback of groups that have no weight.
 fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Earlier {
-    let warning = format!(
-        "{} had no weight, so the weights stay. It is rolled back now, and gets no calls without --retry",
-        list(groups.iter())
-    );
+    let mut warnings = Vec::new();
+    if !groups.is_empty() {
+        let text = format!(
+            "{} had no weight, so the weights stay. It is rolled back now, and gets no calls without --retry",
+            list(groups.iter())
+        );
+        warnings.push(Notice::from(text));
+    }
+
     Earlier {
         route: Arc::new(current.clone()),
         origin: service.origin(),
-        warnings: Vec::from_iter((!groups.is_empty()).then(|| warning.into())),
+        warnings,
     }
 }
 
@@ -195,6 +220,7 @@ fn check_no_newer_rule(
     let Some(group) = current.rules.groups().find(is_newer) else {
         return Ok(());
     };
+
     let name = service.name();
     let purpose = format!("To remove the rules of {group}");
     let mut choices = vec![
@@ -203,6 +229,7 @@ fn check_no_newer_rule(
             .target(group),
     ];
     choices.extend(rollbacks(service, current, false));
+
     let why = NoWayBack::NewerRule {
         service: name.clone(),
         group: group.clone(),
@@ -222,32 +249,36 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
         Some(group) => {
             let is_last = |last: &&LastRaise| last.change.raised().any(|name| name == group);
             let emptied = |change: &&Arc<RouteChange>| change.emptied().any(|name| name == group);
-            let by = (service.group(group))
+            let known = service.group(group);
+            let by = known
                 .and_then(|group| group.rolled_back_by.as_ref())
-                .or_else(|| last.filter(is_last)?.undone_by.as_ref());
-            let by = by.or_else(|| service.history().find(emptied));
-            if by.is_none() {
-                service.group(group)?;
+                .or_else(|| last.filter(is_last)?.undone_by.as_ref())
+                .or_else(|| service.history().find(emptied));
+            if by.is_none() && known.is_none() {
+                return None;
             }
             (group.to_string(), by)
         }
     };
+
     let since = by.map_or_else(String::new, |by| format!(" since {by}"));
     let name = service.name();
     let state = group.and_then(|group| service.group_state(group));
+
     // After a repeated command, the other groups are the good releases.
     let mut next_steps = match state {
         Some(GroupState::RolledBack) => Vec::new(),
         _ => rollbacks(service, current, false),
     };
-    let stays = match state {
-        Some(GroupState::Standby) => ", and it stays a standby group",
-        _ => "",
-    };
+
     if next_steps.is_empty() {
         next_steps.push(NextStep::new("To list the earlier routes", Verb::History).service(name));
     }
 
+    let stays = match state {
+        Some(GroupState::Standby) => ", and it stays a standby group",
+        _ => "",
+    };
     let text = format!(
         "nothing to change: no calls of {name} go to {groups}{since}{stays}. The route is {}",
         shares(&current.weights)
@@ -264,10 +295,12 @@ fn without_group(
 ) -> Result<Earlier, Rejection> {
     let refuse = |why| Err(no_way_back(service, current, why));
     let name = || service.name().clone();
+
     let (raise, taken): (_, Vec<&GroupName>) = match (group, &service.last_raise) {
         (Some(group), _) => {
-            let known = service.group(group);
-            let known = known.ok_or_else(|| unknown_group(service, group))?;
+            let known = service
+                .group(group)
+                .ok_or_else(|| unknown_group(service, group))?;
             (known.raise.as_deref(), vec![group])
         }
         (None, None) => return refuse(NoWayBack::FirstRoute(name())),
@@ -280,6 +313,7 @@ fn without_group(
         }
         (None, Some(last)) => (Some(&*last.change), last.change.raised().collect()),
     };
+
     without(service, current, raise, &taken, force).or_else(refuse)
 }
 
@@ -312,11 +346,13 @@ fn switches(service: &Service, current: &Route) -> Vec<NextStep> {
                 .get(&group.name)
                 .is_some_and(|tally| tally.ready > 0)
     };
+
     let switch = |group: &Group| {
         NextStep::new(format!("To give {} all calls", group.name), Verb::Switch)
             .service(service.name())
             .target(&group.name)
     };
+
     let choices = service.groups().filter(is_choice).map(switch);
     choices.take(CHOICES_MAX).collect()
 }
@@ -333,22 +369,25 @@ fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextSte
             Some(_) => Verb::Rollback,
             None => Verb::ForceRollback,
         };
+
         let weights = shares(&route.weights);
         let mut groups = route
             .weights
             .iter()
-            .filter_map(|weight| service.group(weight.0));
+            .filter_map(|(name, _)| service.group(name));
         let note = if groups.any(|group| group.was_undone) {
             ", taken back before"
         } else {
             ""
         };
         let purpose = format!("To take {name} back ({weights}{note})");
+
         let step = NextStep::new(purpose, verb)
             .service(service.name())
             .target(name);
         takes_calls(&route, &tallies).then_some(step)
     };
+
     let weighted = current.weights.iter().map(|(name, _)| name);
     weighted.filter_map(rollback).take(CHOICES_MAX).collect()
 }
@@ -356,11 +395,11 @@ fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextSte
 /// Whether a group with weight has an instance that callers use. That includes SUSPECT ones: in an
 /// outage, live instances often fail to reach the registry for some seconds.
 fn takes_calls(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
-    let mut weighted = route
+    route
         .weights
         .iter()
-        .filter_map(|(name, _)| tallies.get(name));
-    weighted.any(|tally| tally.ready + tally.suspect > 0)
+        .filter_map(|(name, _)| tallies.get(name))
+        .any(|tally| tally.ready + tally.suspect > 0)
 }
 
 /// Whether the calls go to another region under `route`, once some groups are `rolled_back`.

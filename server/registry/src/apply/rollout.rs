@@ -48,11 +48,11 @@ impl Registry {
     /// Plans the weights of a step as the move does. If a check allowed more than the move, the
     /// leader would repeat a refused move for ever, and the rollout would show no reason.
     fn check_weights(&self, rollout: &Rollout, step: u32) -> Result<(), Rejection> {
-        rollout.canaries.iter().try_for_each(|canary| {
+        for canary in &rollout.canaries {
             self.plan_share(canary, rollout.plan.share(step), &Change::default())
-                .map(drop)
-                .map_err(without_min_ready)
-        })
+                .map_err(without_min_ready)?;
+        }
+        Ok(())
     }
 
     /// Checks that the leader can roll back all canaries of a rollout now. Unlike a person, it does
@@ -76,9 +76,13 @@ impl Registry {
     /// # Errors
     /// There is none, or a control has too little ready capacity for it.
     pub fn check_step_back(&self, rollout: &Rollout) -> Result<u32, Rejection> {
-        let may = rollout.is_live() || rollout.can_step_back && self.keeps_controls(rollout);
-        let step = rollout.step_back_target();
-        let step = step.filter(|_| may).ok_or(RolloutRefusal::Changed)?;
+        let is_allowed =
+            rollout.is_live() || (rollout.can_step_back && self.keeps_controls(rollout));
+        if !is_allowed {
+            return Err(RolloutRefusal::Changed.into());
+        }
+
+        let step = rollout.step_back_target().ok_or(RolloutRefusal::Changed)?;
         self.check_weights(rollout, step)?;
         Ok(step)
     }
@@ -90,12 +94,13 @@ impl Registry {
             let Ok((service, route)) = self.current(&canary.service, None) else {
                 return false;
             };
+
             let runs = |name| {
                 service
                     .group(name)
                     .is_some_and(|group| group.instances > 0 && !group.retiring)
             };
-            let newest = self.rollouts.of(&canary.service).next();
+            let newest = self.rollouts.without_bakes(&canary.service).next();
             canary.controls.iter().all(runs)
                 && route.policy.fallback != FallbackPolicy::None
                 && newest.is_some_and(|newest| newest.id == rollout.id)
@@ -111,19 +116,28 @@ impl Registry {
         change: &Change,
     ) -> Result<Done<Routed>, Rejection> {
         let share = rollout.plan.share(step);
-        let plan = |canary| self.plan_share(canary, share, change);
-        let plans = rollout.canaries.iter().map(plan);
-        let plans = plans.collect::<Result<_, _>>()?;
+        let plans = rollout
+            .canaries
+            .iter()
+            .map(|canary| self.plan_share(canary, share, change))
+            .collect::<Result<_, _>>()?;
+
         if rollout.step.is_none() {
             for canary in &mut rollout.canaries {
                 canary.control_capacity = self.control_capacity(canary);
                 self.make_newest(canary);
             }
         }
+
         let done = self.commit_plans(at, rollout, plans, change);
+
         rollout.resumed_from = Cause::None;
-        let higher = rollout.position().filter(|position| *position > step);
-        rollout.stepped_back_from = higher.map(|from| rollout.stepped_back_from.unwrap_or(from));
+        rollout.stepped_back_from = match rollout.position() {
+            // After several steps back, a return leads to the position before the first of them.
+            Some(from) if from > step => rollout.stepped_back_from.or(Some(from)),
+            _ => None,
+        };
+
         if share == WHOLE {
             rollout.has_shipped = true;
             rollout.awaits_teardown = rollout.plan.teardown_after_seconds.is_some();
@@ -144,9 +158,12 @@ impl Registry {
         finding: Finding,
         change: &Change,
     ) -> Result<Done<Routed>, Rejection> {
-        let plan = |canary| self.plan_roll_back(canary, change.force);
-        let plans = rollout.canaries.iter().map(plan);
-        let plans = plans.collect::<Result<_, _>>()?;
+        let plans = rollout
+            .canaries
+            .iter()
+            .map(|canary| self.plan_roll_back(canary, change.force))
+            .collect::<Result<_, _>>()?;
+
         let done = self.commit_plans(at, rollout, plans, change);
         rollout.enter(State::RolledBack, finding, change);
         Ok(done)
@@ -194,6 +211,7 @@ impl Registry {
     fn store(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
         rollout.revision = at.revision();
         rollout.notify(self.rollouts.get(rollout.id).map(Arc::as_ref));
+
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
         rollout
@@ -221,10 +239,8 @@ impl Registry {
             WHOLE => Target::SwitchTo(group),
             // The controls have no weights to scale. They get those of a rollback.
             _ if current.weights.only() == Some(&group) => {
-                let (earlier, share) = (
-                    self.plan_roll_back(canary, false)?.new,
-                    BasisPoints::new(share)?,
-                );
+                let earlier = self.plan_roll_back(canary, false)?.new;
+                let share = BasisPoints::new(share)?;
                 let weights =
                     earlier.and_then(|earlier| earlier.route.weights.with_share(&group, share));
                 Target::Weights(weights.ok_or(RolloutRefusal::Changed)?)
@@ -234,6 +250,7 @@ impl Registry {
                 Target::Canary { group, share }
             }
         };
+
         let asked = ServiceShift {
             service: canary.service.clone(),
             target,
@@ -242,6 +259,7 @@ impl Registry {
             policy: None,
             rules: None,
         };
+
         // The start has checked earlier rollbacks of the group. A later one ends the rollout.
         let change = Change {
             retry: true,
@@ -273,8 +291,11 @@ impl Registry {
         plans: Vec<Planned>,
         change: &Change,
     ) -> Done<Routed> {
-        let names = rollout.canaries.iter().map(|canary| &canary.service);
-        let names: Vec<&ServiceName> = names.collect();
+        let names: Vec<&ServiceName> = rollout
+            .canaries
+            .iter()
+            .map(|canary| &canary.service)
+            .collect();
         let done = self.commit(at, &names, plans, change);
         if !done.outcome.changes.is_empty() {
             rollout.route_revision = at.revision();
@@ -304,16 +325,20 @@ impl Rollout {
             // Its canaries had all calls.
             self.step = Some(self.plan.steps.len() as u32);
         }
+
         self.state = state;
         self.finding = finding;
         self.changed_at_ms = change.at_ms;
+
         self.can_step_back = false;
-        self.stepped_back_from = self.stepped_back_from.filter(|_| self.is_live());
+        if !self.is_live() {
+            self.stepped_back_from = None;
+        }
         self.awaits_teardown &= state == State::Done;
     }
 }
 
-/// For example: "paused by ann (the database is slow)".
+/// Returns the finding for an operator's action, such as "paused by ann (the database is slow)".
 fn by_operator(verb: &str, change: &Change) -> Finding {
     let mut message = verb.to_owned();
     let author = change.author.to_string();
@@ -326,7 +351,7 @@ fn by_operator(verb: &str, change: &Change) -> Finding {
     Finding::new(Cause::Operator, message)
 }
 
-/// The usual rejection offers `min_ready`, which a rollout does not have.
+/// Rewords [`Rejection::TooFewReady`]. It suggests `min_ready`, which a rollout does not have.
 fn without_min_ready(rejection: Rejection) -> Rejection {
     match rejection {
         Rejection::TooFewReady(shortage) => {

@@ -24,35 +24,42 @@ impl Registry {
     pub(crate) fn shift(&mut self, at: Position, asked: &Shift) -> Result<Done, Rejection> {
         let names = unique(asked.shifts.iter().map(|shift| &shift.service), "shifts")?;
         let change = &asked.change;
-        let request = asked.shifts.iter().map(|shift| {
-            let content = Asked::Shift(shift.target.clone(), shift.policy, shift.rules.clone());
-            (&shift.service, content)
-        });
-        let request: Vec<_> = request.collect();
+        let request: Vec<_> = asked
+            .shifts
+            .iter()
+            .map(|shift| {
+                let content = Asked::Shift(shift.target.clone(), shift.policy, shift.rules.clone());
+                (&shift.service, content)
+            })
+            .collect();
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
             Ok(Outcome::Shifted(registry.repeated(&names, earlier)))
         };
+
         self.answer_once(at, change, &request, repeat, |registry| {
-            let (mut plans, mut restored) = (Vec::with_capacity(names.len()), Vec::new());
+            let mut plans = Vec::with_capacity(names.len());
+            let mut restored = Vec::new();
             for asked in &asked.shifts {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
                 registry.check_shift_in_rollout(asked)?;
-                let returned = service
-                    .without_teardown(&shift::named_groups(&asked.target))
-                    .filter(|_| change.retry);
-                plans.push(shift::plan(
-                    returned.as_ref().unwrap_or(service),
-                    current,
-                    asked,
-                    change,
-                )?);
+
+                // A retry ends the teardown of the groups that get weight, if that is possible.
+                let returned = if change.retry {
+                    service.without_teardown(&shift::named_groups(&asked.target))
+                } else {
+                    None
+                };
+                let service = returned.as_ref().unwrap_or(service);
+                plans.push(shift::plan(service, current, asked, change)?);
                 restored.extend(returned);
             }
+
             for service in restored {
                 registry
                     .services
                     .insert(service.name().clone(), Arc::new(service));
             }
+
             let mut done = registry.commit(at, &names, plans, change);
             registry.end_switched(at, asked, &mut done);
             Ok(done.map(Outcome::Shifted))
@@ -65,23 +72,29 @@ impl Registry {
             "targets",
         )?;
         let change = &asked.change;
-        let request = (asked.targets.iter())
-            .map(|target| (&target.service, Asked::Rollback(target.undo.clone())));
-        let request: Vec<_> = request.collect();
+        let request: Vec<_> = asked
+            .targets
+            .iter()
+            .map(|target| (&target.service, Asked::Rollback(target.undo.clone())))
+            .collect();
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
             Ok(Outcome::RolledBack(registry.repeated(&names, earlier)))
         };
+
         self.answer_once(at, change, &request, repeat, |registry| {
             let mut plans = Vec::with_capacity(names.len());
             for asked in &asked.targets {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
                 let asked = registry.rollback_target(asked);
                 let plan = rollback::plan(service, current, &asked, change.force)?;
-                if let Some(new) = plan.new.as_ref().filter(|_| !change.force) {
+                if !change.force
+                    && let Some(new) = &plan.new
+                {
                     registry.check_rollback_in_rollout(service, &new.route)?;
                 }
                 plans.push(plan);
             }
+
             let mut done = registry.commit(at, &names, plans, change);
             registry.end_rolled_back(at, asked, &mut done);
             Ok(done.map(Outcome::RolledBack))
@@ -113,12 +126,13 @@ impl Registry {
     pub(crate) fn repeated(&self, names: &[&ServiceName], earlier: &AnsweredRequest) -> Routed {
         let services = || names.iter().filter_map(|name| self.service(name));
         let made = |service: &Service| {
-            let mut changes = service.history();
-            changes
+            service
+                .history()
                 .find(|change| change.revision == earlier.revision)
                 .cloned()
         };
         let changes: Vec<Arc<RouteChange>> = services().filter_map(made).collect();
+
         let (revision, effect) = if changes.is_empty() {
             (self.newest_route(names.iter().copied()), Effect::Unchanged)
         } else {
@@ -127,7 +141,10 @@ impl Registry {
         Routed {
             revision,
             changes,
-            warnings: (earlier.warnings.iter().cloned())
+            warnings: earlier
+                .warnings
+                .iter()
+                .cloned()
                 .chain(services().filter_map(|service| service.replaced_since(earlier)))
                 .collect(),
             effect,
@@ -145,6 +162,7 @@ impl Registry {
         let mut changes = Vec::new();
         let mut warnings = Vec::new();
         let mut events = Vec::new();
+
         for (name, plan) in names.iter().zip(plans) {
             warnings.extend(plan.warnings);
             let (Some(new), Some(service)) = (plan.new, self.service_mut(name)) else {
@@ -153,14 +171,16 @@ impl Registry {
             if plan.rolled_back.is_empty() && service.confirm(&new.route) {
                 continue;
             }
+
             // A rollback that only marks groups does not decide between a restored route and a
             // reported one.
             let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
             let only_marks =
                 !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
-            let known_route = service.known_route.take().filter(|_| only_marks);
+            let known_route = service.known_route.take();
             let made = service.set_route(at.revision(), new, change);
-            service.known_route = known_route;
+            service.known_route = if only_marks { known_route } else { None };
+
             for group in &plan.rolled_back {
                 if let Some(group) = service.groups.get_mut(group) {
                     group.rolled_back_by = Some(Arc::clone(&made));
@@ -169,9 +189,11 @@ impl Registry {
             for group in made.before.iter().flat_map(|route| route.rules.groups()) {
                 service.remove_group_if_unused(group);
             }
+
             changes.push(made);
             events.push(Event::ServiceChanged((*name).clone()));
         }
+
         let routed = Routed {
             revision: self.newest_route(names.iter().copied()),
             effect: if changes.is_empty() {
@@ -229,6 +251,7 @@ pub(crate) fn unique<'a>(
         let value = format_args!("{count} services");
         return Err(Invalid::new(field, value, "must name 1 to 64 services"));
     }
+
     let mut seen = BTreeSet::new();
     let mut unique = Vec::with_capacity(count);
     for name in names {

@@ -36,6 +36,7 @@ pub(crate) fn plan(
     change: &Change,
 ) -> Result<Planned, Rejection> {
     check_groups(service, &asked.target, change.retry)?;
+
     let tallies = service.tally();
     let (weights, kind) = resolve(service, current, &asked.target, &tallies)?;
     let route = Route {
@@ -47,16 +48,19 @@ pub(crate) fn plan(
         ChangeKind::Policy if route.rules != current.rules => ChangeKind::Rules,
         kind => kind,
     };
+
     let mut warnings = lost_by_rounding(current, &route, &asked.target);
     for rule in route.rules.except(&current.rules) {
         warnings.extend(check_rule(service, rule, &tallies, change)?);
         warnings.extend(suspends_rollback(service, &rule.group));
     }
+
     let is_same = route.asks_the_same(current);
     if !is_same {
         let guard = CapacityGuard::new(service, current, &tallies);
         warnings.extend(guard.check(current, &route, asked, change.force)?);
     }
+
     // A job that sets the same policy again and again does not decide about the weights.
     let decides = !is_same || asked.target != Target::Keep;
     let new = NewRoute {
@@ -133,6 +137,7 @@ fn check_rule(
     if tallies.get(group).is_some_and(|tally| tally.ready > 0) {
         return Ok(None);
     }
+
     // With a fallback, no call fails. An operator adds one when the group is down.
     if !change.force && !rule.fallback {
         return Err(Rejection::RuleWithoutInstance {
@@ -204,7 +209,10 @@ fn lost_by_rounding(current: &Route, new: &Route, target: &Target) -> Vec<String
     if new.weights.only() == Some(group) {
         return Vec::new();
     }
-    (current.weights.iter())
+
+    current
+        .weights
+        .iter()
         .filter(|(name, _)| new.weights.get(name) == 0)
         .map(|(name, weight)| {
             let had = percent(weight);

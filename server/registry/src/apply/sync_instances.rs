@@ -32,13 +32,18 @@ impl Registry {
         if asked.term != at.term {
             return Err(Rejection::OtherLeader);
         }
+
         let name = &asked.service;
-        let (mut events, mut refused, mut added) = (Vec::new(), Vec::new(), Vec::new());
+        let mut events = Vec::new();
+
         // A link owns no service, so it neither claims one nor restores its route.
         let is_owner = !asked.source.is_link();
         let mut changed = is_owner && self.claim(at, asked, &mut events);
+
         // Instances are added before others are removed. So a group that is being torn down does
         // not end and return when its instances are replaced.
+        let mut added = Vec::new();
+        let mut refused = Vec::new();
         for instance in &asked.put {
             match self.put(at.revision(), asked, instance, &mut events) {
                 Ok(new) => {
@@ -60,7 +65,11 @@ impl Registry {
                 instances: added,
             })));
         }
-        let is_allowed = (self.allowed_in(name).iter()).any(|from| from.source == asked.source);
+
+        let is_allowed = self
+            .allowed_in(name)
+            .iter()
+            .any(|from| from.source == asked.source);
         if is_owner
             && is_allowed
             && let Some(service) = self.service_mut(name)
@@ -68,27 +77,32 @@ impl Registry {
             if let Some(known) = &asked.known {
                 restore(service, at.revision(), asked, known, &mut events);
             }
-            let accepted = asked.put.iter().filter(|instance| {
-                let registered = service.instance(&instance.id);
-                registered.is_some_and(|registered| registered.is_of_source(&asked.source))
-            });
-            for instance in accepted.collect::<Vec<_>>() {
-                create_route(service, at.revision(), &instance.id, asked.at_ms);
+            for instance in &asked.put {
+                let is_accepted = service
+                    .instance(&instance.id)
+                    .is_some_and(|registered| registered.is_of_source(&asked.source));
+                if is_accepted {
+                    create_route(service, at.revision(), &instance.id, asked.at_ms);
+                }
             }
         }
+
         // The registry must not keep an old status of an instance that is refused now.
-        let gone = (asked.remove.iter()).chain(refused.iter().map(|(id, _)| id));
-        let gone: Vec<&InstanceId> = gone.collect();
+        let refused_ids = refused.iter().map(|(id, _)| id);
+        let unwanted: Vec<&InstanceId> = asked.remove.iter().chain(refused_ids).collect();
+        let gone = self.instances_among(name, &unwanted, |instance| {
+            instance.is_of_source(&asked.source)
+        });
         let kind = InstanceChangeKind::Deregistered(asked.identity.clone());
-        let is_own = |instance: &Instance| instance.is_of_source(&asked.source);
-        let gone = self.instances_among(name, &gone, is_own);
         events.extend(self.remove_synced(at, asked.at_ms, kind, name, &gone));
+
         let service = self.service(name);
         let revision = service.map_or(Revision::default(), Service::revision);
         if revision == at.revision() {
             events.extend(service.and_then(Service::changed));
         }
         changed |= revision == at.revision() || !events.is_empty();
+
         Ok(Done {
             outcome: Outcome::Synced {
                 revision,
@@ -112,6 +126,7 @@ impl Registry {
         if ids.is_empty() {
             return Vec::new();
         }
+
         if let Some(service) = self.service_mut(name) {
             service.address_reuse = at.revision();
         }
@@ -124,9 +139,11 @@ impl Registry {
         ids: &[&InstanceId],
         is_wanted: impl Fn(&Instance) -> bool,
     ) -> Vec<InstanceId> {
-        let found = ids.iter().filter_map(|id| self.service(name)?.instance(id));
-        let wanted = found.filter(|instance| is_wanted(instance));
-        wanted.map(|instance| instance.id().clone()).collect()
+        ids.iter()
+            .filter_map(|id| self.service(name)?.instance(id))
+            .filter(|instance| is_wanted(instance))
+            .map(|instance| instance.id().clone())
+            .collect()
     }
 
     /// Gives a new service to the namespace of its oldest instance. After a loss of data, allows
@@ -136,6 +153,7 @@ impl Registry {
         let Some(oldest) = asked.put.first() else {
             return false;
         };
+
         let is_unclaimed = self.is_unclaimed(name);
         let was_lost = |known: &KnownService| {
             let is_recovered = |service| was_recovered_from(service, asked.at_ms, &known.route);
@@ -146,6 +164,7 @@ impl Registry {
             None if is_unclaimed => std::slice::from_ref(&oldest.namespace),
             _ => &[],
         };
+
         let mut is_new = false;
         for from in namespaces.iter().map(|namespace| asked.from(namespace)) {
             // At a limit the namespace is not allowed, and its instances are refused.
@@ -153,6 +172,7 @@ impl Registry {
                 continue;
             }
             is_new = true;
+
             // The registry cannot check this report, so operators must be able to.
             if !is_unclaimed {
                 let mut change = Change {
@@ -202,7 +222,8 @@ impl Registry {
             return Err(Rejection::NamespaceNotAllowed { service, from });
         }
         self.check_link(asked, new)?;
-        let forget = match self.service(&asked.service) {
+
+        let evicted_group = match self.service(&asked.service) {
             None => self.check_room_for_service().map(|()| None)?,
             Some(service) if asked.is_registered(service, new) => return Ok(None),
             Some(service) => {
@@ -217,10 +238,12 @@ impl Registry {
                 room_for_group(service, &new.group)?
             }
         };
+
         let (service, _) = self.service_or_new(&asked.service);
-        if let Some(group) = forget {
+        if let Some(group) = evicted_group {
             service.remove_group(&group);
         }
+
         service.revision = at;
         note_rolling_update(service, at, asked, new);
         Ok(replace(service, at, asked, new, events))
@@ -289,6 +312,7 @@ fn note_rolling_update(
     {
         return;
     }
+
     let origin = Origin {
         from: asked.from(&new.namespace),
         workload: new.workload.clone(),
@@ -298,23 +322,21 @@ fn note_rolling_update(
             .instances()
             .filter(|other| *other.group() == new.group && other.origin() == Some(&origin))
     };
-    if others().next().is_some()
-        && others().all(|other| other.metadata().get(TEMPLATE_KEY) != template)
-    {
-        let mut change = Change {
-            reason: Reason::parse("not judged: Kubernetes replaces the Pods of this group")
-                .unwrap_or_default(),
-            at_ms: asked.at_ms,
-            ..Change::default()
-        };
-        change.author.identity = asked.identity.clone();
-        service.note(
-            at,
-            ChangeKind::RollingUpdate,
-            new.group.to_string(),
-            &change,
-        );
+    let is_first_with_template = others().next().is_some()
+        && others().all(|other| other.metadata().get(TEMPLATE_KEY) != template);
+    if !is_first_with_template {
+        return;
     }
+
+    let reason = "not judged: Kubernetes replaces the Pods of this group";
+    let mut change = Change {
+        reason: Reason::parse(reason).unwrap_or_default(),
+        at_ms: asked.at_ms,
+        ..Change::default()
+    };
+    change.author.identity = asked.identity.clone();
+    let group = new.group.to_string();
+    service.note(at, ChangeKind::RollingUpdate, group, &change);
 }
 
 /// Stores an instance in place of the one with its id. Returns it if it is new in its group.
@@ -330,25 +352,30 @@ fn replace(
         .group(&new.group)
         .is_some_and(|group| group.retiring);
     let attributes = service.share(&new.id, asked.attributes(new));
+
     let before = service.remove_instance(&new.id, asked.at_ms);
     let same = before.as_ref().filter(|old| *old.group() == new.group);
-    let own = BatchInstance {
+
+    let member = BatchInstance {
         id: new.id.clone(),
         address: new.address.clone(),
         status,
     };
     let since = same.map_or(at, |old| old.lease);
-    let mut instance = Instance::new(own, (None, None), attributes, since);
+    let mut instance = Instance::new(member, (None, None), attributes, since);
     instance.is_torn_down = is_torn_down;
     instance.capacity_override = same.and_then(|old| old.capacity_override);
     if is_suspect {
         instance.suspect_since = same.and_then(|old| old.suspect_since()).unwrap_or(at);
     }
+
     instance.not_ready = same.and_then(|old| old.not_ready.clone());
     instance.note_status(asked.at_ms, Some(&new.reason));
     service.inherit_drain(&mut instance, asked.at_ms);
+
     let instance = Arc::new(instance);
     service.insert(Arc::clone(&instance));
+
     if let Some(old) = same {
         events.extend(status_event(&service.name, at, old, &instance));
         return None;
@@ -390,15 +417,17 @@ fn restore(
     if service.known_route != before {
         service.revision = at;
     }
+
     if !was_recovered_from(service, asked.at_ms, &known.route) {
         return;
     }
     for name in &known.retiring {
         // A source must not stop the instances of others.
-        let mut instances = service.instances().filter(|other| other.group() == name);
-        let is_own = instances.all(|instance| instance.is_of_source(&asked.source));
-        drop(instances);
-        if is_own
+        let has_only_synced = service
+            .instances()
+            .filter(|instance| instance.group() == name)
+            .all(|instance| instance.is_of_source(&asked.source));
+        if has_only_synced
             && !service.is_in_route(name)
             && let Some(group) = service.groups.get_mut(name)
             && !group.retiring

@@ -27,21 +27,27 @@ impl Registry {
     pub(crate) fn teardown(&mut self, at: Position, asked: &Teardown) -> Result<Done, Rejection> {
         let request = [(&asked.service, Asked::Teardown(asked.group.clone()))];
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
-            let service = (registry.service(&asked.service))
+            let service = registry
+                .service(&asked.service)
                 .ok_or_else(|| Missing::Service(asked.service.clone()))?;
-            let group = service.group(&asked.group).filter(|group| group.retiring);
+            let is_retiring = service
+                .group(&asked.group)
+                .is_some_and(|group| group.retiring);
+
+            let mut instances = 0;
+            let mut warnings: Vec<Notice> = service.replaced_since(earlier).into_iter().collect();
+            if is_retiring {
+                instances = leased_count(service, &asked.group);
+                warnings.extend(left_to_sources(service, &asked.group).map(Notice::from));
+            }
+
             Ok(Outcome::TornDown {
                 revision: earlier.revision,
-                instances: group.map_or(0, |_| told_to_stop(service, &asked.group)),
-                warnings: (service.replaced_since(earlier).into_iter())
-                    .chain(
-                        group
-                            .and_then(|_| left_to_sources(service, &asked.group))
-                            .map(Notice::from),
-                    )
-                    .collect(),
+                instances,
+                warnings,
             })
         };
+
         let carry_out = |registry: &mut Self| registry.tear_down(at, asked);
         self.answer_once(at, &asked.change, &request, repeat, carry_out)
     }
@@ -56,22 +62,25 @@ impl Registry {
         if asked.group.is_remote() {
             return Err(Rejection::GroupRemote(asked.group.clone()));
         }
-        let instances = told_to_stop(service, &asked.group);
-        let rules = service
+
+        let instances = leased_count(service, &asked.group);
+        let warnings = service
             .route()
             .into_iter()
-            .flat_map(|route| route.rules.iter());
-        let removed = rules.filter(|rule| rule.group == asked.group);
-        let removed = removed.map(|rule| format!("this removes the rule `{rule}`"));
-        let warnings = removed.chain(left_to_sources(service, &asked.group));
+            .flat_map(|route| route.rules.iter())
+            .filter(|rule| rule.group == asked.group)
+            .map(|rule| format!("this removes the rule `{rule}`"))
+            .chain(left_to_sources(service, &asked.group));
         let torn_down = |revision| Outcome::TornDown {
             revision,
             instances,
             warnings: warnings.map(Notice::from).collect(),
         };
+
         if group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms {
             return Ok(Done::without_events(torn_down(service.revision())));
         }
+
         expect(service, asked.expected)?;
         self.check_teardown_in_rollout(asked)?;
         check_weight(service, asked)?;
@@ -79,6 +88,7 @@ impl Registry {
             let what = format!("group {}", asked.group);
             service.check_ready_without(&what, |instance| *instance.group() == asked.group)?;
         }
+
         Ok(Done {
             outcome: torn_down(at.revision()),
             events: self.retire(at, asked),
@@ -89,11 +99,13 @@ impl Registry {
         let Some(service) = self.service_mut(&asked.service) else {
             return Vec::new();
         };
+
         let mut events = Vec::with_capacity(2);
-        let ends = service.weight(&asked.group) > 0;
-        if !ends {
+        let ends_service = service.weight(&asked.group) > 0;
+        if !ends_service {
             remove_rules(service, at, asked);
         }
+
         let staying: Vec<LeaseKey> = service
             .instances()
             .filter(|instance| *instance.group() == asked.group && !service.is_leaving(instance))
@@ -102,9 +114,9 @@ impl Registry {
         if let Some(group) = service.groups.get_mut(&asked.group) {
             group.retiring = true;
             group.end_streams_after_ms = asked.end_streams_after_ms;
-            let leaving = true;
-            let told = staying.into_iter();
-            events.extend(told.map(|key| Event::LeaseLeaving { key, leaving }));
+            for key in staying {
+                events.push(Event::LeaseLeaving { key, leaving: true });
+            }
             if group.instances > 0 {
                 events.push(Event::GroupRetiring {
                     service: service.name.clone(),
@@ -112,23 +124,26 @@ impl Registry {
                 });
             }
         }
+
         events.extend(service.drain_synced(&asked.group));
         service.remove_group_if_unused(&asked.group);
+
         let group = asked.group.to_string();
         service.note(at.revision(), ChangeKind::Teardown, group, &asked.change);
-        if ends {
+
+        if ends_service {
             service.end(at.revision());
             let name = service.name.clone();
             events.push(Event::ServiceEnded(name, at.revision()));
+
+            let what = format!("end service {}", asked.service);
+            let record = self.record_at(at, what, &asked.change);
+            events.push(Event::ClusterChanged(record));
         } else {
             service.revision = at.revision();
             events.extend(service.changed());
         }
-        if ends {
-            let what = format!("end service {}", asked.service);
-            let record = self.record_at(at, what, &asked.change);
-            events.push(Event::ClusterChanged(record));
-        }
+
         self.remove_if_ended(&asked.service);
         events
     }
@@ -139,19 +154,16 @@ impl Service {
     /// No instance of these was stopped. `None` if there is no such group.
     pub(super) fn without_teardown(&self, groups: &[&GroupName]) -> Option<Service> {
         let mut restored = None;
-        for name in groups
-            .iter()
-            .filter(|name| self.group(name).is_some_and(|group| group.retiring))
-        {
-            if self
-                .leased_instances()
-                .any(|instance| instance.group() == *name)
-            {
+        for name in groups {
+            let is_retiring = self.group(name).is_some_and(|group| group.retiring);
+            if !is_retiring || leased_count(self, name) > 0 {
                 continue;
             }
+
             let service = restored.get_or_insert_with(|| self.clone());
             if let Some(group) = service.groups.get_mut(*name) {
-                (group.retiring, group.end_streams_after_ms) = (false, 0);
+                group.retiring = false;
+                group.end_streams_after_ms = 0;
             }
             for instance in self
                 .instances()
@@ -166,11 +178,12 @@ impl Service {
 
     /// Sets the synced instances of a group to DRAINING.
     pub(super) fn drain_synced(&mut self, group: &GroupName) -> Vec<Event> {
-        let synced = self
+        let ids: Vec<InstanceId> = self
             .instances()
-            .filter(|instance| instance.group() == group);
-        let synced = synced.filter(|instance| instance.origin().is_some());
-        let ids: Vec<InstanceId> = synced.map(|instance| instance.id().clone()).collect();
+            .filter(|instance| instance.group() == group && instance.origin().is_some())
+            .map(|instance| instance.id().clone())
+            .collect();
+
         let drain = |id: &InstanceId| {
             self.edit(id, |instance| {
                 instance.is_torn_down = true;
@@ -180,17 +193,22 @@ impl Service {
     }
 }
 
-fn told_to_stop(service: &Service, group: &GroupName) -> u32 {
+fn leased_count(service: &Service, group: &GroupName) -> u32 {
     let leased = service.leased_instances();
     leased.filter(|instance| instance.group() == group).count() as u32
 }
 
 /// A warning that names what an operator must delete, if the group has synced instances.
 fn left_to_sources(service: &Service, group: &GroupName) -> Option<String> {
-    let instances = service.instances();
-    let instances = instances.filter(|instance| instance.group() == group);
-    let origins: BTreeSet<_> = instances.filter_map(|instance| instance.origin()).collect();
-    let named = origins.iter().take(WORKLOADS_NAMED_MAX);
+    let origins: BTreeSet<_> = service
+        .instances()
+        .filter(|instance| instance.group() == group)
+        .filter_map(|instance| instance.origin())
+        .collect();
+    if origins.is_empty() {
+        return None;
+    }
+
     let name = |origin: &&Origin| {
         let mut others = service.instances().filter(|other| other.group() != group);
         if others.any(|other| other.origin() == Some(origin)) {
@@ -199,16 +217,15 @@ fn left_to_sources(service: &Service, group: &GroupName) -> Option<String> {
             origin.to_string()
         }
     };
-    let mut named: Vec<String> = named.map(name).collect();
+    let mut named: Vec<String> = origins.iter().take(WORKLOADS_NAMED_MAX).map(name).collect();
     if origins.len() > named.len() {
         named.push(format!("{} more", origins.len() - named.len()));
     }
-    (!named.is_empty()).then(|| {
-        format!(
-            "Trimtab does not stop the instances of a source. They get no new calls, and {group} stays RETIRING while it has any. Delete {}",
-            named.join(", ")
-        )
-    })
+
+    Some(format!(
+        "Trimtab does not stop the instances of a source. They get no new calls, and {group} stays RETIRING while it has any. Delete {}",
+        named.join(", ")
+    ))
 }
 
 /// Removes the rules of the group. That is a change of the route, if it has any.
@@ -217,11 +234,13 @@ fn remove_rules(service: &mut Service, at: Position, asked: &Teardown) {
     let Some(route) = route.filter(|route| route.rules.names(&asked.group)) else {
         return;
     };
+
     let new = NewRoute {
         route: Arc::new(route.keep_rules(|name| *name != asked.group)),
         kind: ChangeKind::Rules,
         restored: None,
     };
+
     // A teardown does not decide between a restored route and a reported one.
     let known_route = service.known_route.take();
     service.set_route(at.revision(), new, &asked.change);
@@ -237,6 +256,7 @@ fn check_weight(service: &Service, asked: &Teardown) -> Result<(), Rejection> {
     if weight == 0 || (only && asked.change.force) {
         return Ok(());
     }
+
     Err(Rejection::GroupHasWeight {
         service: asked.service.clone(),
         group: asked.group.clone(),

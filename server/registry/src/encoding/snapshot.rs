@@ -50,13 +50,17 @@ impl Snapshot {
         if self.services.len() > SERVICES_MAX {
             return fail(format!("it has {} services", self.services.len()));
         }
-        let changes = self.cluster.changes.iter();
-        if let Some(newer) = changes
+
+        if let Some(newer) = self
+            .cluster
+            .changes
+            .iter()
             .map(|change| change.revision)
             .find(|revision| *revision > applied.revision())
         {
             return fail(format!("it has something of revision {newer}"));
         }
+
         for rollout in &self.rollouts {
             let id = rollout.id;
             let newest = id.max(rollout.revision);
@@ -67,6 +71,7 @@ impl Snapshot {
                 return fail(format!("rollout {id}: {invalid}"));
             }
         }
+
         let mut services = OrdMap::new();
         for service in self.services {
             let name = service.name.clone();
@@ -90,7 +95,10 @@ impl Registry {
             cluster_version: self.cluster_version,
             services: self.services.values().cloned().collect(),
             cluster: Arc::clone(&self.cluster),
-            rollouts: (self.rollouts.open().chain(self.rollouts.closed()))
+            rollouts: self
+                .rollouts
+                .open()
+                .chain(self.rollouts.closed())
                 .cloned()
                 .collect(),
         }
@@ -101,14 +109,16 @@ impl Registry {
     /// # Errors
     /// The snapshot is inconsistent.
     pub fn restore(snapshot: Snapshot) -> Result<Self, SnapshotError> {
-        let (applied, cluster_version) = (snapshot.applied, snapshot.cluster_version);
+        let applied = snapshot.applied;
+        let cluster_version = snapshot.cluster_version;
         let cluster = Arc::clone(&snapshot.cluster);
         let rollouts = snapshot.rollouts.iter().cloned().collect();
         let services = snapshot.into_services()?;
+
         Ok(Self {
             applied,
             cluster_version,
-            addresses: Addresses::of(services.values().map(Arc::as_ref)),
+            addresses: Addresses::from_services(services.values().map(Arc::as_ref)),
             services,
             cluster,
             rollouts,

@@ -462,6 +462,7 @@ impl Field<AskedFields> for Asked {
         if let Some(action) = wire.steer_rollout {
             return Ok(Self::SteerRollout(Field::from_wire(action)?));
         }
+
         let adjustment = wire.adjustment.ok_or_else(|| unknown("Asked"))?;
         let instance = Field::from_wire(wire.instance)?;
         Ok(Self::Adjust(instance, Field::from_wire(adjustment)?))

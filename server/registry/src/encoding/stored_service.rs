@@ -74,6 +74,7 @@ impl From<&Service> for StoredService {
             });
             StoredInstance::new(instance, index)
         });
+
         Self {
             instances: instances.collect(),
             attributes,
@@ -151,19 +152,23 @@ impl TryFrom<StoredService> for Service {
                 return Err(format!("group {name} is in it twice"));
             }
         }
+
         for instance in stored.instances {
             let id = instance.id.clone();
-            let attributes = stored.attributes.get(instance.attributes as usize);
-            let attributes =
-                attributes.ok_or_else(|| format!("instance {id} has no attributes"))?;
+            let attributes = stored
+                .attributes
+                .get(instance.attributes as usize)
+                .ok_or_else(|| format!("instance {id} has no attributes"))?;
             if !service.groups.contains_key(&attributes.group) {
                 return Err(format!("instance {id} has no group {}", attributes.group));
             }
+
             let instance = instance.restore(Arc::clone(attributes));
             if service.instances.insert(Arc::new(instance)).is_some() {
                 return Err(format!("instance {id} is in it twice"));
             }
         }
+
         service.revision = stored.revision;
         service.route = stored.route;
         service.route_revision = stored.route_revision;
@@ -178,6 +183,7 @@ impl TryFrom<StoredService> for Service {
         service.requests = stored.requests;
         service.address_reuse = stored.address_reuse;
         service.canary = stored.canary;
+
         check_groups(&service)?;
         check_limits(&service)?;
         Ok(service)
@@ -189,19 +195,23 @@ fn check_groups(service: &Service) -> Result<(), String> {
     for group in service.groups.values() {
         let found = tallies.get(&group.name).map_or(0, |tally| tally.instances);
         if found != group.instances {
-            let (name, claimed) = (&group.name, group.instances);
+            let name = &group.name;
+            let claimed = group.instances;
             return Err(format!("group {name} has {found} instances, not {claimed}"));
         }
     }
+
     if !routes(service).all(|route| route.is_ordered_right()) {
         return Err("the order of buckets of a route differs from its groups".to_owned());
     }
+
     for name in service.route.iter().flat_map(|route| route.rules.groups()) {
         let group = service.groups.get(name);
         if group.is_none_or(|group| group.retiring || group.rolled_back_by.is_some()) {
             return Err(format!("group {name} has a rule and cannot take its calls"));
         }
     }
+
     let weights = service.route.iter().flat_map(|route| route.weights.iter());
     for (name, _) in weights {
         match service.groups.get(name) {
@@ -232,6 +242,7 @@ fn check_limits(service: &Service) -> Result<(), String> {
             return Err(format!("it has {count} {what}, more than {max}"));
         }
     }
+
     if service.route.is_some() && service.history.is_empty() {
         return Err("its route has no history".to_owned());
     }
@@ -240,13 +251,21 @@ fn check_limits(service: &Service) -> Result<(), String> {
 
 /// All changes of the route that the service stores.
 fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
-    let groups = service.groups.values();
-    let of_groups = groups.flat_map(|group| group.raise.iter().chain(group.rollback()));
-    let last = service.last_raise.iter();
-    (service.history.iter())
-        .chain(of_groups)
+    let in_groups = service
+        .groups
+        .values()
+        .flat_map(|group| group.raise.iter().chain(group.rollback()));
+    let in_last_raise = service
+        .last_raise
+        .iter()
+        .flat_map(|last| last.undone_by.iter().chain([&last.change]));
+
+    service
+        .history
+        .iter()
+        .chain(in_groups)
         .chain(service.removed_rollbacks.values())
-        .chain(last.flat_map(|last| last.undone_by.iter().chain([&last.change])))
+        .chain(in_last_raise)
 }
 
 /// The route, and those that a rollback may restore.
@@ -257,19 +276,19 @@ fn routes(service: &Service) -> impl Iterator<Item = &Arc<Route>> {
 
 /// The newest revision that anything in the service has.
 pub(crate) fn newest_revision(service: &Service) -> Revision {
-    let instances = service.instances.iter();
-    (instances.map(|instance| {
-        instance
-            .lease
-            .max(instance.suspect_since().unwrap_or_default())
-    }))
-    .chain(service.groups.values().map(|group| group.created))
-    .chain(changes(service).map(|change| change.revision))
-    .chain(service.other_changes.iter().map(|change| change.revision))
-    .chain(service.requests.iter().map(|request| request.revision))
-    .chain([service.revision, service.route_revision])
-    .chain([service.requests_since])
-    .chain([service.address_reuse])
-    .max()
-    .unwrap_or_default()
+    let in_instances = service
+        .instances
+        .iter()
+        .map(|instance| instance.lease.max(instance.suspect_since));
+
+    in_instances
+        .chain(service.groups.values().map(|group| group.created))
+        .chain(changes(service).map(|change| change.revision))
+        .chain(service.other_changes.iter().map(|change| change.revision))
+        .chain(service.requests.iter().map(|request| request.revision))
+        .chain([service.revision, service.route_revision])
+        .chain([service.requests_since])
+        .chain([service.address_reuse])
+        .max()
+        .unwrap_or_default()
 }

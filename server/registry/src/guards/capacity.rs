@@ -31,7 +31,9 @@ impl<'a> CapacityGuard<'a> {
         current: &Route,
         tallies: &'a BTreeMap<GroupName, Tally>,
     ) -> Self {
-        let ready: u64 = (current.weights.iter())
+        let ready: u64 = current
+            .weights
+            .iter()
             .filter_map(|(group, _)| tallies.get(group))
             .map(|tally| tally.ready_capacity)
             .sum();
@@ -41,6 +43,7 @@ impl<'a> CapacityGuard<'a> {
                 ready.min(service.after_scale_down(baseline))
             }),
         };
+
         Self {
             service,
             tallies,
@@ -67,6 +70,7 @@ impl<'a> CapacityGuard<'a> {
             } else {
                 self.shortage(group, weight, Some(1), false)
             };
+
             match shortage {
                 Some(shortage) if gains && !force => {
                     return Err(Rejection::TooFewReady(Box::new(shortage)));
@@ -96,6 +100,7 @@ impl<'a> CapacityGuard<'a> {
             let carrying = self.carrying;
             (tally.ready_capacity < needed).then_some(Needed::Capacity { needed, carrying })
         };
+
         let needed = match min_ready {
             Some(min) => by_count(min.max(1)),
             None if even => by_count(1),
@@ -129,7 +134,8 @@ impl Service {
     /// That is known if one workload runs all groups, as a Rollout of Argo does. Such a workload
     /// has one size. Otherwise a smaller group may have lost instances that the load still needs.
     pub(crate) fn after_scale_down(&self, earlier: u64) -> u64 {
-        let (mut workload, mut sizes) = (None, BTreeMap::<_, u64>::new());
+        let mut workload = None;
+        let mut sizes = BTreeMap::<_, u64>::new();
         for instance in self
             .instances()
             .filter(|instance| instance.declared_status != DeclaredStatus::Draining)
@@ -140,10 +146,14 @@ impl Service {
             if origin.is_none_or(|origin| *workload.get_or_insert(origin) != origin) {
                 return earlier;
             }
+
             *sizes.entry(instance.group()).or_default() += u64::from(instance.capacity());
         }
-        let size = sizes.values().max().filter(|_| sizes.len() > 1);
-        size.map_or(earlier, |size| earlier.min(*size))
+
+        match sizes.values().max() {
+            Some(largest) if sizes.len() > 1 => earlier.min(*largest),
+            _ => earlier,
+        }
     }
 
     /// Groups that have less than three quarters of the ready capacity that their share needs.
@@ -152,6 +162,7 @@ impl Service {
         let Some(route) = self.route() else {
             return Vec::new();
         };
+
         let tallies = self.tally();
         let guard = CapacityGuard::new(self, route, &tallies);
         let shortages = route.weights.iter().filter_map(|(group, weight)| {

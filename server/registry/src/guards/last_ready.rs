@@ -20,10 +20,8 @@ impl Service {
         let ready = tallies.iter().filter(|(_, tally)| tally.ready > 0);
         Destination::among(ready.filter_map(|(name, _)| {
             let state = self.state_for_callers(self.group(name)?);
-            Some((
-                name,
-                Level::new(state, route.weights.get(name), route.policy.fallback),
-            ))
+            let level = Level::new(state, route.weights.get(name), route.policy.fallback);
+            Some((name, level))
         }))
     }
 

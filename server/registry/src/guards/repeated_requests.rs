@@ -41,6 +41,7 @@ impl Registry {
         if let Some(earlier) = self.find_answered(change, asked)? {
             return repeat(self, &earlier).map(Done::without_events);
         }
+
         if let Some(started) = change.started {
             for (name, asked) in asked {
                 if let Some(service) = self.service(name) {
@@ -48,19 +49,21 @@ impl Registry {
                 }
             }
         }
+
         let done = carry_out(self);
         let refusal = done.as_ref().err();
         let outcome = done.as_ref().ok().map(|done| &done.outcome);
         let warnings = outcome.map_or(&[][..], Outcome::warnings);
+
         // A refused request without an id is not stored, because its attempts cannot be recognized.
         if refusal.is_none() || !change.request_id.is_empty() {
-            for (name, one) in asked {
+            for (name, content) in asked {
                 if let Some(service) = self.service_mut(name) {
                     service.remember(AnsweredRequest {
                         revision: at.revision(),
                         request_id: change.request_id.clone(),
                         author: change.author.clone(),
-                        asked: one.clone(),
+                        asked: content.clone(),
                         services: asked.len() as u32,
                         warnings: warnings.to_vec(),
                         refusal: refusal.map(Refusal::from),
@@ -94,10 +97,13 @@ impl Registry {
                     earlier,
                 });
             }
+
+            // A run on a copy shows whether the effect still holds: then it changes nothing.
             let again = carry_out(&mut self.clone()).ok();
             let unchanged = again.filter(|done| done.events.is_empty());
             return unchanged.ok_or(Rejection::Undone { request_id, what });
         }
+
         let done = carry_out(self)?;
         if !request_id.is_empty() {
             let requests = &mut Arc::make_mut(&mut self.cluster).requests;
@@ -124,16 +130,19 @@ impl Registry {
         if change.request_id.is_empty() {
             return Ok(None);
         }
-        let with_id = |(name, _): &(&ServiceName, Asked)| {
+
+        let find_by_id = |(name, _): &(&ServiceName, Asked)| {
             let mut requests = self.service(name)?.requests.iter();
             requests.find(|request| request.request_id == change.request_id)
         };
-        let found = || asked.iter().filter_map(with_id);
+        let found = || asked.iter().filter_map(find_by_id);
+
         if let Some(first) = found().find(|request| request.refusal.is_none()) {
-            let is_same = |one: &(&ServiceName, Asked)| {
-                with_id(one).is_some_and(|request| {
+            let is_same = |part: &(&ServiceName, Asked)| {
+                let (_, content) = part;
+                find_by_id(part).is_some_and(|request| {
                     request.revision == first.revision
-                        && request.asked == one.1
+                        && request.asked == *content
                         && request.services as usize == asked.len()
                 })
             };
@@ -145,6 +154,7 @@ impl Registry {
                 earlier: first.to_string(),
             });
         }
+
         // A command that started after the refusal is carried out.
         let is_older = |request: &&Arc<AnsweredRequest>| {
             change
@@ -177,6 +187,7 @@ impl Service {
                 started,
             });
         }
+
         let is_same = |request: &AnsweredRequest| asked.is_idempotent() && request.asked == *asked;
         let mut newer = self.newer(started, asked);
         match newer.find(|request| !is_same(request) && !asked.overrules(&request.asked)) {
@@ -202,10 +213,13 @@ impl Service {
     /// The warning that a later request undid or replaced an answered request.
     pub(crate) fn replaced_since(&self, earlier: &AnsweredRequest) -> Option<Notice> {
         let newer = self.newer(earlier.revision, &earlier.asked).next()?;
-        let (revision, now) = (earlier.revision, self.describe(&earlier.asked));
-        Some(format!(
+        let revision = earlier.revision;
+        let now = self.describe(&earlier.asked);
+
+        let text = format!(
             "this request was answered at revision {revision} and changes nothing now: since then {newer}; {now}"
-        ).into())
+        );
+        Some(text.into())
     }
 
     /// Describes the current state of the route or instance that a request is about.
@@ -213,8 +227,9 @@ impl Service {
         let instance = asked.instance().and_then(|id| self.instance(id));
         match (asked.instance(), instance, &self.route) {
             (Some(_), Some(instance), _) => {
-                let (id, status, capacity) =
-                    (instance.id(), instance.status(), instance.capacity());
+                let id = instance.id();
+                let status = instance.status();
+                let capacity = instance.capacity();
                 format!("instance {id} is {status} now, with capacity {capacity}")
             }
             (Some(id), None, _) => format!("instance {id} is gone"),
@@ -230,6 +245,7 @@ impl Service {
             self.requests
                 .retain(|other| other.request_id != request.request_id);
         }
+
         if self.requests.len() >= REQUESTS_MAX
             && let Some(oldest) = self.requests.pop_front()
         {

@@ -68,7 +68,8 @@ impl Registry {
                 continue;
             };
 
-            // A small control is no reason to keep the calls of a step back on it.
+            // A return after a step back takes calls from the controls, so it needs no check of
+            // their size.
             let is_return = rollout.has_shipped || Some(step) <= rollout.stepped_back_from;
             if !is_return && Some(step) > rollout.step {
                 service.check_control_runs(canary)?;
@@ -91,15 +92,18 @@ impl Service {
     pub fn check_control(&self, canary: &Canary) -> Result<(), Finding> {
         let ready = self.capacity_of(&canary.controls);
         let before = self.after_scale_down(canary.control_capacity);
-        if ready > 0 && ready >= before - before / 4 {
+        let needed = before - before / 4;
+        if ready > 0 && ready >= needed {
             return Ok(());
         }
+
         let has = match ready {
             0 => "it has no ready instance".to_owned(),
             _ => format!("its ready capacity is {ready}, and was {before} before the rollout"),
         };
-        let (control, service) = (canary.control_names(), &canary.service);
-        let cure = self.cure(&canary.controls, before - before / 4);
+        let control = canary.control_names();
+        let service = &canary.service;
+        let cure = self.cure(&canary.controls, needed);
         let message =
             format!("{control} of service {service} cannot take all calls back: {has}. {cure}");
         Err(Finding::new(Cause::ControlTooSmall, message))
@@ -126,17 +130,16 @@ impl Service {
 
     /// Says how many instances some groups lack for a ready capacity.
     fn cure(&self, groups: &[GroupName], needed: u64) -> String {
-        let own = self
+        let capacity_each = self
             .instances()
-            .find(|instance| groups.contains(instance.group()));
-        let each = own.map_or(Capacity::default().get(), |instance| instance.capacity());
-        let missing = match needed
-            .saturating_sub(self.capacity_of(groups))
-            .div_ceil(each.into())
-        {
+            .find(|instance| groups.contains(instance.group()))
+            .map_or(Capacity::default().get(), |instance| instance.capacity());
+        let lacking = needed.saturating_sub(self.capacity_of(groups));
+        let missing = match lacking.div_ceil(capacity_each.into()) {
             0 | 1 => "1 ready instance is".to_owned(),
             count => format!("{count} ready instances are"),
         };
+
         let mut starting = self.instances().filter(|instance| {
             groups.contains(instance.group()) && instance.status() == Status::Starting
         });
@@ -164,6 +167,7 @@ impl Service {
                 format!("{message}. {cure}"),
             ))
         };
+
         // The bake compares latencies. So the instances of both sides must have about the same
         // load.
         let control = self.capacity_of(&canary.controls);
@@ -171,18 +175,17 @@ impl Service {
         let needed = (control * u64::from(share) * 9).div_ceil(rest * 10);
         let ready = self.capacity_of(std::slice::from_ref(&canary.group));
         if is_bake && ready < needed {
-            return too_small(
-                format!(
-                    "group {} of service {} has ready capacity {ready}, and needs {needed} for the bake \
+            let message = format!(
+                "group {} of service {} has ready capacity {ready}, and needs {needed} for the bake \
                  at {}%: its instances must have about the same load as those of {}",
-                    canary.group,
-                    canary.service,
-                    percent(share),
-                    canary.control_names(),
-                ),
-                needed,
+                canary.group,
+                canary.service,
+                percent(share),
+                canary.control_names(),
             );
+            return too_small(message, needed);
         }
+
         let tallies = self.tally();
         let shortage = self.route().and_then(|route| {
             CapacityGuard::new(self, route, &tallies).shortage(&canary.group, share, None, false)

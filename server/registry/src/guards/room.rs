@@ -24,6 +24,7 @@ pub(crate) fn check_room(
             verb: None,
         });
     }
+
     let room = SERVICE_METADATA_BYTES_MAX.saturating_sub(service.instances.metadata_bytes());
     let added = metadata.bytes() * ids.len();
     let replaced = registered().map(|instance| instance.metadata_bytes());
@@ -50,10 +51,12 @@ pub(crate) fn room_for_group(
     if service.group(group).is_some() {
         return Ok(None);
     }
+
     check_distinct(service, group)?;
     if service.groups.len() < GROUPS_MAX {
         return Ok(None);
     }
+
     let oldest = service.forgettable().cloned();
     oldest.map(Some).ok_or_else(|| Rejection::Full {
         what: format!("the number of groups of service {}", service.name()),
@@ -69,6 +72,7 @@ fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
     let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
         return Ok(());
     };
+
     let rule = format!(
         "must be written as the existing group {known}, or differ from it in more than case"
     );

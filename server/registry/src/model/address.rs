@@ -32,10 +32,12 @@ pub(crate) fn check(value: &str) -> Result<(), &'static str> {
     let Some((host, port)) = value.rsplit_once(':') else {
         return Err("must be host:port");
     };
+
     let digits = (1..=5).contains(&port.len()) && port.bytes().all(|byte| byte.is_ascii_digit());
     if !digits || !port.parse::<u16>().is_ok_and(|port| port > 0) {
         return Err("must end with a port from 1 to 65535");
     }
+
     if let Some(v6) = host.strip_prefix('[') {
         return match v6.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
             Some(Ok(ip)) if ip.to_canonical().is_unspecified() => Err(UNSPECIFIED),
@@ -53,6 +55,7 @@ pub(crate) fn check(value: &str) -> Result<(), &'static str> {
 /// be an IPv4 address, so that "10.0.0.256" is an error.
 fn check_host(host: &str) -> Result<(), &'static str> {
     const RULE: &str = "must start with an IP address or a host name";
+
     let numeric = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     let valid = if numeric {
         match host.parse::<Ipv4Addr>() {
@@ -63,14 +66,14 @@ fn check_host(host: &str) -> Result<(), &'static str> {
         host.strip_suffix('.')
             .unwrap_or(host)
             .split('.')
-            .all(check_label)
+            .all(is_valid_label)
     };
     if valid { Ok(()) } else { Err(RULE) }
 }
 
 /// Checks one label of a host name. Allows underscores: they are not in the
 /// standard, but are in use.
-fn check_label(label: &str) -> bool {
+fn is_valid_label(label: &str) -> bool {
     (1..=63).contains(&label.len())
         && !label.starts_with('-')
         && !label.ends_with('-')

@@ -83,7 +83,9 @@ impl fmt::Display for AnsweredRequest {
             author if author.is_empty() => "an unnamed actor".to_owned(),
             author => author,
         };
-        let (asked, revision) = (&self.asked, self.revision);
+        let Self {
+            asked, revision, ..
+        } = self;
         write!(f, "{author} asked for {asked} at revision {revision}")
     }
 }

@@ -32,7 +32,8 @@ pub(crate) struct ClusterState {
     pub(crate) changes: VecDeque<Arc<ClusterChange>>,
     /// The revoked identities, each with the change that revoked it.
     pub(crate) revoked: BTreeMap<Identity, Arc<ClusterChange>>,
-    /// By service. An entry can be older than its service, and stays until that is forgotten.
+    /// The allowed namespaces of each service. An entry can be older than its service, and stays
+    /// until the service is forgotten.
     pub(crate) allowed: OrdMap<ServiceName, Allowed>,
     /// The last requests about sources and identities that had an id, newest last.
     pub(crate) requests: VecDeque<Arc<ClusterRequest>>,
@@ -42,6 +43,6 @@ pub(crate) struct ClusterState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterRequest {
     pub(crate) request_id: RequestId,
-    /// For example "remove source east".
+    /// A description of the request, for example "remove source east".
     pub(crate) what: String,
 }

@@ -68,8 +68,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// What the certificate of the client proves that requests the command. `None` for decisions of
-    /// a leader, and for reports about a lease, which ends with the revocation.
+    /// The identity that the requesting client has proved with its certificate. `None` for
+    /// decisions of a leader, and for status reports, because a revocation ends their lease.
     pub(crate) fn identity(&self) -> Option<&Identity> {
         match self {
             Self::Register(asked) => Some(&asked.instance.registered_by),
@@ -158,17 +158,16 @@ impl KnownRoute {
 pub struct RegisterBatch {
     /// The first instance, with the attributes of all.
     pub first: Register,
-    /// The other instances. If an id occurs several times, the last entry
-    /// counts.
+    /// The other instances. The command is refused if an id occurs several times.
     pub others: Vec<BatchInstance>,
 }
 
 impl From<RegisterBatch> for Command {
-    fn from(alike: RegisterBatch) -> Self {
-        if alike.others.is_empty() {
-            Self::Register(alike.first)
+    fn from(batch: RegisterBatch) -> Self {
+        if batch.others.is_empty() {
+            Self::Register(batch.first)
         } else {
-            Self::RegisterBatch(alike)
+            Self::RegisterBatch(batch)
         }
     }
 }

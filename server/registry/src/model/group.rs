@@ -26,7 +26,7 @@ pub struct Group {
     /// that undid the last raise. Such a group counts as new when it gets
     /// traffic again.
     pub(crate) was_undone: bool,
-    /// Whether the group ever lost its traffic to a newer release.
+    /// Whether the group ever lost its traffic in a change that does not count as `was_undone`.
     pub(crate) was_replaced: bool,
     /// The canary, shift or switch that last raised its weight from 0.
     pub(crate) raise: Option<Arc<RouteChange>>,

@@ -99,22 +99,22 @@ impl RouteChange {
     /// The groups whose weight the change raised from 0. Empty for the first
     /// route of a service.
     pub(crate) fn raised(&self) -> impl Iterator<Item = &GroupName> {
-        let before = self.before.as_deref();
-        before
+        self.before
+            .as_deref()
             .into_iter()
             .flat_map(move |before| self.after.gained(before))
     }
 
     /// The groups whose weight the change reduced to 0.
     pub(crate) fn emptied(&self) -> impl Iterator<Item = &GroupName> {
-        let before = self.before.as_deref();
-        before
+        self.before
+            .as_deref()
             .into_iter()
             .flat_map(move |before| before.gained(&self.after))
     }
 }
 
-/// For example: "a switch by ann at revision 12 (release 42)".
+/// Writes a text such as "a switch by ann at revision 12 (release 42)".
 impl fmt::Display for RouteChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.kind {
@@ -133,6 +133,7 @@ impl fmt::Display for RouteChange {
             ChangeKind::Rollout => "a change of a rollout",
             ChangeKind::RollingUpdate => "a rolling update",
         })?;
+
         if self.author != Author::default() {
             write!(f, " by {}", self.author)?;
         }

@@ -77,10 +77,9 @@ impl Capacity {
     /// # Errors
     /// Outside of 1 to 10,000.
     pub fn new(capacity: u32) -> Result<Self, Invalid> {
-        let allowed = u16::try_from(capacity).ok().and_then(NonZeroU16::new);
-        match allowed.filter(|_| capacity <= CAPACITY_MAX) {
-            Some(allowed) => Ok(Self(allowed)),
-            None => Err(Invalid::new("capacity", capacity, "must be 1 to 10,000")),
+        match u16::try_from(capacity).ok().and_then(NonZeroU16::new) {
+            Some(allowed) if capacity <= CAPACITY_MAX => Ok(Self(allowed)),
+            _ => Err(Invalid::new("capacity", capacity, "must be 1 to 10,000")),
         }
     }
 
@@ -217,7 +216,7 @@ pub struct Instance {
 /// Since when an instance is not ready, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotReady {
-    /// In milliseconds since the Unix epoch.
+    /// The time since which it is not ready, in milliseconds since the Unix epoch.
     pub since_ms: u64,
     /// What the instance or its source has reported. May be empty.
     pub reason: Reason,
@@ -226,21 +225,21 @@ pub struct NotReady {
 impl Instance {
     /// Creates an instance with the lease `lease`.
     pub(crate) fn new(
-        own: BatchInstance,
+        member: BatchInstance,
         (process_id, first_lease): (Option<NonZeroU32>, Option<Revision>),
         attributes: Attributes,
         lease: Revision,
     ) -> Self {
         Self {
-            id: own.id,
-            address: own.address,
+            id: member.id,
+            address: member.address,
             attributes,
             process_id,
             address_since: first_lease.map_or(lease, |first| first.min(lease)),
             lease,
             suspect_since: Revision(0),
             capacity_override: None,
-            declared_status: own.status,
+            declared_status: member.status,
             force_drained: false,
             is_torn_down: false,
             status_sequence: 0,
@@ -254,6 +253,7 @@ impl Instance {
             self.not_ready = None;
             return;
         }
+
         let not_ready = self.not_ready.get_or_insert_with(|| {
             Box::new(NotReady {
                 since_ms: at_ms,
@@ -289,7 +289,7 @@ impl Instance {
     pub fn has_process_of(&self, other: &Instance) -> bool {
         match (self.process_id, other.process_id) {
             (None, None) => self.id == other.id,
-            (own, other) => own == other,
+            (ours, theirs) => ours == theirs,
         }
     }
 
@@ -337,7 +337,8 @@ impl Instance {
 
     /// Whether it comes from this source.
     pub fn is_of_source(&self, source: &SourceName) -> bool {
-        self.origin().is_some_and(|own| own.from.source == *source)
+        self.origin()
+            .is_some_and(|origin| origin.from.source == *source)
     }
 
     /// Its status, as callers see it.
@@ -396,8 +397,8 @@ pub struct LeaseKey {
     pub lease: Revision,
 }
 
-/// Without the service: the other fields differ for almost all leases, and each registration
-/// computes several hashes.
+/// The hash leaves out the service to save time: each registration computes several hashes, and the
+/// other fields differ for almost all leases.
 impl Hash for LeaseKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.instance.hash(state);

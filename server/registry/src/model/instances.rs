@@ -7,7 +7,7 @@ use crate::model::instance::Instance;
 use crate::model::name::{GroupName, InstanceId};
 
 /// A full list grows by one part in this many.
-const ROOM: usize = 8;
+const GROWTH_DIVISOR: usize = 8;
 
 /// A list of instances, sorted by id. Each id occurs once. A clone shares the
 /// whole list until one of the two changes.
@@ -30,16 +30,19 @@ impl Instances {
 
     /// The instances of one group.
     pub(crate) fn of_group(&self, group: &GroupName) -> Instances {
-        let of_group = self
+        let sorted: Vec<_> = self
             .sorted
             .iter()
-            .filter(|instance| instance.group() == group);
-        let sorted: Vec<_> = of_group.cloned().collect();
+            .filter(|instance| instance.group() == group)
+            .cloned()
+            .collect();
+        let metadata_bytes = sorted
+            .iter()
+            .map(|instance| instance.metadata_bytes())
+            .sum();
+
         Instances {
-            metadata_bytes: sorted
-                .iter()
-                .map(|instance| instance.metadata_bytes())
-                .sum(),
+            metadata_bytes,
             sorted: Arc::new(sorted),
         }
     }
@@ -64,18 +67,19 @@ impl Instances {
     pub(crate) fn insert(&mut self, instance: Arc<Instance>) -> Option<Arc<Instance>> {
         let index = self.search(instance.id());
         self.metadata_bytes += instance.metadata_bytes();
-        let all = Arc::make_mut(&mut self.sorted);
+
+        let sorted = Arc::make_mut(&mut self.sorted);
         match index {
             Ok(index) => {
-                let replaced = std::mem::replace(&mut all[index], instance);
+                let replaced = std::mem::replace(&mut sorted[index], instance);
                 self.metadata_bytes -= replaced.metadata_bytes();
                 Some(replaced)
             }
             Err(index) => {
-                if all.len() == all.capacity() {
-                    all.reserve_exact(all.len() / ROOM + 1);
+                if sorted.len() == sorted.capacity() {
+                    sorted.reserve_exact(sorted.len() / GROWTH_DIVISOR + 1);
                 }
-                all.insert(index, instance);
+                sorted.insert(index, instance);
                 None
             }
         }

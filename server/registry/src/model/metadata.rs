@@ -43,8 +43,9 @@ pub struct Metadata(ArcStr);
 impl Protocol {
     /// The protocol with this name.
     pub fn parse(name: &str) -> Option<Self> {
-        let mut all = [Self::Http1, Self::Http2].into_iter();
-        all.find(|protocol| protocol.as_str() == name)
+        [Self::Http1, Self::Http2]
+            .into_iter()
+            .find(|protocol| protocol.as_str() == name)
     }
 
     /// Its name in metadata.
@@ -91,6 +92,7 @@ impl Metadata {
         if other.is_empty() {
             return self.clone();
         }
+
         let mut pairs: Vec<_> = self.iter().chain(other.iter()).collect();
         pairs.sort_unstable();
         Self::from_sorted(pairs)
@@ -105,10 +107,12 @@ impl Metadata {
     /// The pairs that `subset` does not have. `None` if it has a pair that is not in `self`.
     pub(crate) fn without(&self, subset: &Self) -> Option<Self> {
         let mut removed = subset.iter().peekable();
-        let rest = self
-            .iter()
-            .filter(|pair| removed.next_if_eq(pair).is_none());
-        let rest = Self::from_sorted(rest);
+
+        // Both are sorted, so one pass finds all pairs of `subset`.
+        let rest = Self::from_sorted(
+            self.iter()
+                .filter(|pair| removed.next_if_eq(pair).is_none()),
+        );
         removed.next().is_none().then_some(rest)
     }
 
@@ -142,11 +146,13 @@ impl fmt::Debug for Metadata {
 
 fn check(pairs: &BTreeMap<String, String>) -> Result<(), Invalid> {
     let invalid = |value: &dyn fmt::Display, rule| Err(Invalid::new("metadata", value, rule));
+
     let count = pairs.len();
     if count > METADATA_PAIRS_MAX {
         let value = format!("{count} pairs");
         return invalid(&value, "must have at most 32 pairs");
     }
+
     for (key, value) in pairs {
         if key.is_empty() || key.len() > METADATA_KEY_BYTES_MAX {
             return invalid(&key, "must have keys of 1 to 64 bytes");
@@ -163,7 +169,9 @@ fn check(pairs: &BTreeMap<String, String>) -> Result<(), Invalid> {
             return invalid(&pair, "must have the value http1 or http2");
         }
     }
-    let total: usize = (pairs.iter())
+
+    let total: usize = pairs
+        .iter()
         .map(|(key, value)| key.len() + value.len())
         .sum();
     if total > METADATA_BYTES_MAX {

@@ -136,10 +136,10 @@ pub(crate) fn check_name(
 ) -> Result<(), &'static str> {
     let alphanumeric = |byte: u8| byte.is_ascii_alphanumeric();
     let bytes = value.as_bytes();
-    let ends_well = |end: Option<&u8>| end.is_some_and(|&byte| alphanumeric(byte));
+    let is_valid_end = |end: Option<&u8>| end.is_some_and(|&byte| alphanumeric(byte));
     let valid = bytes.len() <= bytes_max
-        && ends_well(bytes.first())
-        && ends_well(bytes.last())
+        && is_valid_end(bytes.first())
+        && is_valid_end(bytes.last())
         && bytes
             .iter()
             .all(|&byte| alphanumeric(byte) || b"._-".contains(&byte));

@@ -40,9 +40,10 @@ pub struct RoutePolicy {
 pub enum FallbackPolicy {
     /// No group: the calls fail.
     None,
-    /// Standby groups, then groups that are being torn down.
+    /// Standby groups, then groups that are being torn down, then those of other regions.
     Standby,
-    /// Standby groups, then dark groups, then groups that are being torn down.
+    /// Standby groups, then dark groups, then groups that are being torn down, then those of other
+    /// regions.
     #[default]
     Dark,
 }
@@ -143,15 +144,12 @@ impl<const MIN: u32, const MAX: u32> Span<MIN, MAX> {
     pub fn from_millis(field: &str, millis: u64) -> Result<Self, Invalid> {
         match u32::try_from(millis) {
             Ok(short) if (MIN..=MAX).contains(&short) => Ok(Self(short)),
-            _ => Err(Invalid::new(
-                field,
-                in_words(millis),
-                format!(
-                    "must be {} to {}",
-                    in_words(u64::from(MIN)),
-                    in_words(u64::from(MAX))
-                ),
-            )),
+            _ => {
+                let min = in_words(u64::from(MIN));
+                let max = in_words(u64::from(MAX));
+                let rule = format!("must be {min} to {max}");
+                Err(Invalid::new(field, in_words(millis), rule))
+            }
         }
     }
 

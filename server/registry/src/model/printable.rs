@@ -14,6 +14,7 @@ pub fn is_printable(character: char) -> bool {
     if character.is_ascii() {
         return !character.is_ascii_control();
     }
+
     // U+200C and U+200D are missing here: they are part of words and emoji.
     let is_hidden = matches!(
         character,
@@ -34,13 +35,14 @@ pub fn is_printable(character: char) -> bool {
 
 /// Removes characters that are not printable, and limits the length.
 pub fn shortened(text: &str, bytes_max: usize) -> String {
-    let printable = text.chars().filter(|character| is_printable(*character));
     let mut bytes = 0;
-    let retained = printable.take_while(|character| {
-        bytes += character.len_utf8();
-        bytes <= bytes_max
-    });
-    retained.collect()
+    text.chars()
+        .filter(|character| is_printable(*character))
+        .take_while(|character| {
+            bytes += character.len_utf8();
+            bytes <= bytes_max
+        })
+        .collect()
 }
 
 /// A name that a client chose for itself, as one word. With spaces it could look like the name of

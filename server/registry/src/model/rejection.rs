@@ -281,7 +281,7 @@ pub enum Rejection {
     #[error("another replica has become leader: send the instances to it")]
     OtherLeader,
 
-    /// An operator cannot revoke the own identity.
+    /// Operators cannot revoke their own identity.
     #[error("{0} is your own identity: another operator must revoke it")]
     OwnIdentity(Identity),
 
@@ -558,7 +558,8 @@ impl fmt::Display for Gone {
 
 /// Formats basis points as percent, for example "12.5" or "100".
 pub fn percent(basis_points: u32) -> String {
-    let (whole, rest) = (basis_points / 100, basis_points % 100);
+    let whole = basis_points / 100;
+    let rest = basis_points % 100;
     let text = format!("{whole}.{rest:02}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

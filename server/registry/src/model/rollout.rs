@@ -197,7 +197,7 @@ pub enum Move {
     TryRollBack,
     /// Undo a step back. The step from which it was made begins again.
     Return,
-    /// Keep the state, and tell people that a control is worse than its canary.
+    /// Keep the state, and notify people that a control or a canary is worse.
     Warn,
     /// Record that a rollout that is done no longer steps back.
     Finalize,
@@ -228,7 +228,7 @@ impl Rollout {
         self.is_judged() || self.awaits_teardown
     }
 
-    /// Whether the leader may still change its weights.
+    /// Whether the leader still analyses it: it is live, or it is done and can step back.
     pub fn is_judged(&self) -> bool {
         self.is_live() || self.can_step_back
     }
@@ -243,8 +243,9 @@ impl Rollout {
 
     /// The canary of a service.
     pub fn canary(&self, service: &ServiceName) -> Option<&Canary> {
-        let mut canaries = self.canaries.iter();
-        canaries.find(|canary| canary.service == *service)
+        self.canaries
+            .iter()
+            .find(|canary| canary.service == *service)
     }
 
     /// The share of the current step, in parts per 10,000. 0 before the first step.

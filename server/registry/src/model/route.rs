@@ -56,16 +56,19 @@ impl Weights {
             let weight = BasisPoints::new(weight).map_err(|e| e.at(format!("weights[{group}]")))?;
             checked.push((group, weight));
         }
+
         let count = checked.len();
         if count == 0 || count > GROUPS_MAX {
             let value = format_args!("{count} groups");
             return Err(Invalid::new("weights", value, "must name 1 to 100 groups"));
         }
+
         checked.sort_by(|a, b| a.0.cmp(&b.0));
         if let Some(twice) = checked.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             let rule = "must name each group once";
             return Err(Invalid::new("weights", &twice[0].0, rule));
         }
+
         let sum: u32 = checked.iter().map(|(_, weight)| weight.get()).sum();
         if sum != WHOLE {
             let value = format_args!("a sum of {sum}");
@@ -107,6 +110,7 @@ impl Weights {
         if weights.is_empty() && rest > 0 {
             return None;
         }
+
         weights.push((group.clone(), share));
         weights.sort_by(|a, b| a.0.cmp(&b.0));
         Some(Self(weights))
@@ -132,6 +136,7 @@ impl Weights {
         if weights.is_empty() {
             return None;
         }
+
         weights.extend(fixed.cloned());
         weights.sort_by(|a, b| a.0.cmp(&b.0));
         Some(Self(weights))
@@ -152,10 +157,13 @@ impl Weights {
         keeps: impl Fn(&GroupName) -> bool,
         sum: u32,
     ) -> Vec<(GroupName, BasisPoints)> {
-        let kept = self.iter().filter(|(name, _)| keeps(name));
-        let mut kept: Vec<(GroupName, u32)> =
-            kept.map(|(name, weight)| (name.clone(), weight)).collect();
+        let mut kept: Vec<(GroupName, u32)> = self
+            .iter()
+            .filter(|(name, _)| keeps(name))
+            .map(|(name, weight)| (name.clone(), weight))
+            .collect();
         apportion(&mut kept, sum);
+
         kept.into_iter()
             .filter_map(|(name, weight)| Some((name, BasisPoints::new(weight).ok()?)))
             .collect()
@@ -272,6 +280,7 @@ fn apportion(weights: &mut [(GroupName, u32)], rest: u32) {
     if sum == 0 {
         return;
     }
+
     let mut by_remainder = Vec::with_capacity(weights.len());
     let mut left = rest;
     for (at, (_, weight)) in weights.iter_mut().enumerate() {
@@ -280,6 +289,7 @@ fn apportion(weights: &mut [(GroupName, u32)], rest: u32) {
         *weight = (quota / sum) as u32;
         left -= *weight;
     }
+
     // The sort is stable, so equal remainders keep the order of names.
     by_remainder.sort_by_key(|(remainder, _)| std::cmp::Reverse(*remainder));
     for (_, at) in by_remainder.into_iter().take(left as usize) {

@@ -85,12 +85,13 @@ impl Rules {
             let limit = format!("must be at most {RULES_MAX}");
             return Err(Invalid::new("rules", value, limit));
         }
+
         for (position, Rule { condition, .. }) in rules.iter().enumerate() {
             condition.check()?;
             let mut earlier = rules[..position].iter();
             if earlier.any(|rule| rule.condition == *condition) {
-                let once = "must have each condition once";
-                return Err(Invalid::new("rules", condition, once));
+                let rule = "must have each condition once";
+                return Err(Invalid::new("rules", condition, rule));
             }
         }
         Ok(Self(rules.into()))
@@ -128,7 +129,7 @@ impl Deref for Rules {
 
 // === impl Rule ===
 
-/// For example: "header x-tester=alice to v42 with fallback".
+/// Writes a text such as "header x-tester=alice to v42 with fallback".
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fallback = if self.fallback { " with fallback" } else { "" };
@@ -199,11 +200,13 @@ fn check_name(field: &str, name: &str) -> Result<(), Invalid> {
 
 fn check_header_name(name: &str) -> Result<(), Invalid> {
     check_name("rules.header", name)?;
+
     let is_reserved = RESERVED_HEADERS.contains(&name)
         || RESERVED_PREFIXES
             .iter()
             .any(|start| name.starts_with(start))
         || name.ends_with("-bin");
+
     let rule = if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
         "must have a name in lower case"
     } else if is_reserved {
@@ -216,6 +219,7 @@ fn check_header_name(name: &str) -> Result<(), Invalid> {
 
 fn check_text(field: &str, text: &str, forbidden: &str) -> Result<(), Invalid> {
     let is_printable = text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+
     let rule = if !is_printable || !(1..=VALUE_BYTES_MAX).contains(&text.len()) {
         format!("must have a value of 1 to {VALUE_BYTES_MAX} printable ASCII characters")
     } else if let Some(found) = text.chars().find(|found| forbidden.contains(*found)) {
@@ -223,7 +227,7 @@ fn check_text(field: &str, text: &str, forbidden: &str) -> Result<(), Invalid> {
     } else if text.trim() != text {
         "must have a value without a space at either end".to_owned()
     } else if text.ends_with('*') {
-        // The text of a rule marks a prefix with it.
+        // In the text of a rule, a final '*' marks a prefix.
         "must have a value that does not end with '*'".to_owned()
     } else {
         return Ok(());

@@ -177,6 +177,7 @@ impl Service {
             .keys()
             .map(|name| (name.clone(), Tally::default()))
             .collect();
+
         for instance in self.instances.iter() {
             if let Some(tally) = tallies.get_mut(instance.group()) {
                 tally.count(instance);
@@ -198,7 +199,9 @@ impl Service {
             fallback_route: self.fallback_route(),
             route_revision: self.route_revision,
             first_registration_at_ms: self.first_registration_at_ms(),
-            groups: (self.groups.values())
+            groups: self
+                .groups
+                .values()
                 .map(|group| (group.name.clone(), self.state_for_callers(group)))
                 .collect(),
             instances: self.instances.clone(),
@@ -293,8 +296,8 @@ impl Service {
         let is_new = |group: &Group| {
             !group.had_weight && group.rolled_back_by.is_none() && !self.is_in_route(name)
         };
-        let idle = |group: &Group| group.instances == 0 && (group.retiring || is_new(group));
-        if self.groups.get(name).is_some_and(idle) {
+        let is_unused = |group: &Group| group.instances == 0 && (group.retiring || is_new(group));
+        if self.groups.get(name).is_some_and(is_unused) {
             self.remove_group(name);
         }
     }
@@ -309,10 +312,13 @@ impl Service {
         else {
             return;
         };
+
         let removed = &mut self.removed_rollbacks;
-        let oldest = removed.iter().min_by_key(|(_, rollback)| rollback.revision);
-        if let Some((oldest, _)) = oldest.filter(|_| removed.len() >= GROUPS_MAX) {
-            removed.remove(&oldest.clone());
+        if removed.len() >= GROUPS_MAX
+            && let Some((oldest, _)) = removed.iter().min_by_key(|(_, rollback)| rollback.revision)
+        {
+            let oldest = oldest.clone();
+            removed.remove(&oldest);
         }
         removed.insert(name.clone(), rollback);
     }
@@ -327,6 +333,7 @@ impl Service {
         let was_leaving = self.is_leaving(self.instances.get(id)?);
         let instance = self.instances.get_mut(id)?;
         edit(Arc::make_mut(instance));
+
         let instance = self.instances.get(id)?;
         let leaving = self.is_leaving(instance);
         let key = instance.lease_key(&self.name);
@@ -351,6 +358,7 @@ impl Service {
             (Some(alone), None) => Some(self.ready_capacity(alone)),
             (None, None) => self.baseline,
         };
+
         let entry = Arc::new(RouteChange {
             service: self.name.clone(),
             revision: at,
@@ -365,29 +373,37 @@ impl Service {
             before_origin: self.origin(),
             restored: new.restored,
         });
+
         self.note_raise(&entry);
-        for (name, group) in &mut self.groups {
-            let rollback = group
-                .rolled_back_by
-                .take()
-                .or(group.suspended_rollback.take());
-            if new.route.weights.get(name) > 0 {
-                group.had_weight = true;
-            } else if new.route.rules.names(name) {
-                group.suspended_rollback = rollback;
-            } else {
-                group.rolled_back_by = rollback;
-            }
-        }
+        self.update_groups(&new.route);
+
         if self.history.len() >= HISTORY_MAX {
             self.history.pop_front();
         }
         self.history.push_back(Arc::clone(&entry));
+
         self.route = Some(new.route);
         self.route_revision = at;
         self.known_route = None;
         self.revision = at;
         entry
+    }
+
+    /// Updates the groups for a new route. Weight ends the rollback of a group, and a rule
+    /// suspends it.
+    fn update_groups(&mut self, route: &Route) {
+        for (name, group) in &mut self.groups {
+            let suspended = group.suspended_rollback.take();
+            let rollback = group.rolled_back_by.take().or(suspended);
+
+            if route.weights.get(name) > 0 {
+                group.had_weight = true;
+            } else if route.rules.names(name) {
+                group.suspended_rollback = rollback;
+            } else {
+                group.rolled_back_by = rollback;
+            }
+        }
     }
 
     /// Records a change by an operator that leaves the route as it is. Returns the entry of the
@@ -400,6 +416,7 @@ impl Service {
         change: &Change,
     ) -> Option<Arc<RouteChange>> {
         let route = self.route.as_ref()?;
+
         let entry = Arc::new(RouteChange {
             service: self.name.clone(),
             revision: at,
@@ -414,6 +431,7 @@ impl Service {
             before_origin: None,
             restored: None,
         });
+
         if self.other_changes.len() >= HISTORY_MAX {
             self.other_changes.pop_front();
         }
@@ -426,6 +444,7 @@ impl Service {
         for changes in [&mut self.history, &mut self.other_changes] {
             changes.drain(..changes.len().saturating_sub(keep));
         }
+
         let excess = self.requests.len().saturating_sub(keep);
         if let Some(newest) = self.requests.drain(..excess).next_back() {
             self.requests_since = newest.revision;
@@ -456,10 +475,11 @@ impl Service {
 
     fn ready_capacity(&self, group: &GroupName) -> u64 {
         let mut tally = Tally::default();
-        self.instances
-            .iter()
-            .filter(|instance| instance.group() == group)
-            .for_each(|instance| tally.count(instance));
+        for instance in self.instances.iter() {
+            if instance.group() == group {
+                tally.count(instance);
+            }
+        }
         tally.ready_capacity
     }
 
@@ -480,12 +500,15 @@ impl Service {
     /// After a restore: the newest route that instances have reported, for its groups that can take
     /// calls. `None` if that is the restored route, and after an operator has chosen a route.
     pub fn reported_route(&self) -> Option<Route> {
-        let (route, newest) = (self.route.as_ref()?, self.known_route.as_ref()?);
+        let route = self.route.as_ref()?;
+        let newest = self.known_route.as_ref()?;
+
         let tallies = self.tally();
         let can_take_calls = |name: &GroupName| self.can_take_calls(name, &tallies);
 
         let weights = newest.weights.keep(can_take_calls)?;
         let reported = newest.route().keep_rules(can_take_calls).next(weights);
+
         let is_restored = |weights| (weights, newest.policy) == (&route.weights, route.policy);
         (!is_restored(&newest.weights) && !is_restored(&reported.weights)).then_some(reported)
     }

@@ -127,8 +127,9 @@ impl Registry {
 
     /// Removes a service that has neither a route nor instances.
     pub(crate) fn remove_if_ended(&mut self, name: &ServiceName) {
-        let over = |service: &Arc<Service>| service.route.is_none() && service.instances.is_empty();
-        if self.services.get(name).is_some_and(over) {
+        let has_ended =
+            |service: &Arc<Service>| service.route.is_none() && service.instances.is_empty();
+        if self.services.get(name).is_some_and(has_ended) {
             self.services.remove(name);
         }
     }

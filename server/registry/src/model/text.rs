@@ -147,9 +147,10 @@ impl Identity {
         let dns_names = self
             .0
             .strip_prefix("dns:")
-            .filter(|names| names.contains(','));
-        let dns_names = dns_names.into_iter().flat_map(|names| names.split(','));
-        let dns_names = dns_names.map(|name| Cow::Owned(format!("dns:{name}")));
+            .filter(|names| names.contains(','))
+            .into_iter()
+            .flat_map(|names| names.split(','))
+            .map(|name| Cow::Owned(format!("dns:{name}")));
         iter::once(Cow::Borrowed(self.as_str())).chain(dns_names)
     }
 }
@@ -176,7 +177,7 @@ impl Default for RequestId {
 /// The client that requests a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Author {
-    /// What it says. Anybody can write this.
+    /// The name that the client gives for itself. It is not verified.
     pub actor: Actor,
     /// What its certificate proves. Empty without TLS.
     pub identity: Identity,
@@ -199,7 +200,7 @@ impl RequestId {
     }
 }
 
-/// These texts are printed on terminals.
+/// Checks the length of a text, and that it is printable, because it is shown on terminals.
 pub(crate) fn check_line(
     value: &str,
     bytes_max: usize,

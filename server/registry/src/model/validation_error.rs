@@ -49,6 +49,7 @@ fn shorten(value: &str) -> String {
     if value.len() <= SHOWN_BYTES_MAX {
         return value.to_owned();
     }
+
     let mut end = SHOWN_BYTES_MAX;
     while !value.is_char_boundary(end) {
         end -= 1;

@@ -41,8 +41,8 @@ pub struct ServiceView {
     pub groups: Vec<(GroupName, GroupState)>,
     /// Every instance, sorted by id.
     pub instances: Instances,
-    /// The last revision at which an instance was removed because another
-    /// process had registered its address. 0: never.
+    /// The last revision at which an instance was removed whose address may now belong to another
+    /// process: another process had registered it, or the instance was synced. 0: never.
     pub address_reuse: Revision,
     /// The group that a rollout judges, from its first step until its analysis ends.
     pub canary: Option<GroupName>,

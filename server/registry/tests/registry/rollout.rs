@@ -48,7 +48,7 @@ pub(crate) fn steer(action: Action) -> Command {
 
 /// The move that a leader decides for the newest rollout of a service.
 pub(crate) fn decided(registry: &Registry, of: &str, to: Move) -> MoveRollout {
-    let rollout = registry.rollouts().of(&service(of)).next();
+    let rollout = registry.rollouts().without_bakes(&service(of)).next();
     MoveRollout {
         term: TERM,
         id: rollout.map(|rollout| rollout.id).unwrap_or_default(),
@@ -72,7 +72,7 @@ impl World {
     }
 
     pub(crate) fn rollout(&self) -> Arc<Rollout> {
-        let mut rollouts = self.registry.rollouts().of(&service("s"));
+        let mut rollouts = self.registry.rollouts().without_bakes(&service("s"));
         Arc::clone(rollouts.next().unwrap())
     }
 
@@ -355,7 +355,14 @@ fn registry_has_at_most_1000_live_rollouts_and_10_ended_ones_for_a_service() {
         world.ask(&retry).unwrap();
         world.moved(Move::RollBack);
     }
-    assert_eq!(world.registry.rollouts().of(&service("s")).count(), 10);
+    assert_eq!(
+        world
+            .registry
+            .rollouts()
+            .without_bakes(&service("s"))
+            .count(),
+        10
+    );
     assert_eq!(world.registry.rollouts().closed().count(), 10);
     for name in (0..1_000).map(|number| format!("s{number}")) {
         world.register(&name, "v1", &format!("{name}-a"));

@@ -42,21 +42,27 @@ pub(super) struct Baseline {
 impl Baseline {
     /// Takes the median of the minutes before the rollout, which come newest first. If the newest
     /// minute was worse, it takes that one, so that a repair can ship during an outage.
-    pub(super) fn of(minutes: &[Summary], interval_seconds: u32, failures: Threshold) -> Self {
+    pub(super) fn from_history(
+        minutes: &[Summary],
+        interval_seconds: u32,
+        failures: Threshold,
+    ) -> Self {
         let all: Summary = minutes.iter().copied().sum();
         let is_enough = all.failures.calls as f64 >= CALLS_MIN
             && all.seconds >= f64::from(SETTLING * interval_seconds);
-        let Some(newest) = minutes.first().filter(|_| is_enough) else {
-            return Self::default();
+        let newest = match minutes.first() {
+            Some(newest) if is_enough => newest,
+            _ => return Self::default(),
         };
+
         let failed = median(minutes.iter().map(|minute| minute.failures.part()));
-        let outage = Some(newest.failures.part());
+        let newest_failed = Some(newest.failures.part());
+        let is_outage = newest_failed > failed.map(|baseline| failures.above(baseline));
+
         let latency = median(minutes.iter().filter_map(Summary::mean_latency));
         let newest_latency = newest.mean_latency().unwrap_or(0.0);
         Self {
-            failed: outage
-                .filter(|_| outage > failed.map(|baseline| failures.above(baseline)))
-                .or(failed),
+            failed: if is_outage { newest_failed } else { failed },
             usually_failed: failed.unwrap_or(0.0),
             latency: latency.map(|baseline| 1e3 * baseline.max(newest_latency)),
             ..Self::default()
@@ -75,6 +81,7 @@ impl Baseline {
         if self.has_first_calls() {
             return;
         }
+
         self.first_intervals += intervals;
         self.first_failures += failures;
         self.first_unsuccessful += unsuccessful;
@@ -83,6 +90,7 @@ impl Baseline {
                 *self.mix.entry(method.to_owned()).or_default() += latency;
             }
         }
+
         if self.has_first_calls() {
             self.failed = self.failed.or(self.first_failures.mean());
             self.latency = self.latency.or(self.mix_latency());

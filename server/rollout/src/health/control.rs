@@ -49,14 +49,19 @@ impl Health {
         wrong_responses: f64,
         loss: Option<ControlLoss>,
     ) -> Option<String> {
-        let minute = self.window.last(MINUTE);
-        let of_canary: Tally = minute.map(|period| period.unsuccessful.canary.all).sum();
-        let harmed = of_canary.mean().unwrap_or(0.0) + wrong_responses;
+        let canary: Tally = self
+            .window
+            .last(MINUTE)
+            .map(|period| period.unsuccessful.canary.all)
+            .sum();
+        let harmed = canary.mean().unwrap_or(0.0) + wrong_responses;
         if let Some(loss) = loss.filter(|loss| loss.part > CONTROL_FAULTS.above(harmed)) {
             return Some(loss.message);
         }
+
         let problem = match self.state.control_problem.as_str() {
-            "" => self.slow_control(context).filter(|_| !canary_fails),
+            "" if canary_fails => None,
+            "" => self.slow_control(context),
             _ if self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_TRAITS_MAX) => None,
             problem => Some(problem.to_owned()),
         };
@@ -72,12 +77,14 @@ impl Health {
             .both()?;
         let compared = latency.canary.max(self.state.baseline.latency?);
         let threshold = self.latency_threshold()?.above(compared);
+
         let mut quarters = self.quarters(Side::Control);
         let lasts =
             quarters.all(|quarter| quarter.latency.mean().is_none_or(|mean| mean > threshold));
         (latency.control > threshold && lasts).then(|| {
             let shown = latency.map(|value| format_value(MetricUnit::Milliseconds, value));
-            let (canary, control) = (&context.canary.group, context.canary.control_names());
+            let canary = &context.canary.group;
+            let control = context.canary.control_names();
             format!(
                 "the mean latency of {} {control} is {}, and that of {canary} {}",
                 context.canary.service, shown.control, shown.canary

@@ -20,12 +20,12 @@ const EXPECTED_MIN: f64 = 10.0;
 /// The `calls` of these tallies are the intervals that had a call.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Successes {
-    /// Those of the last minutes.
+    /// The successes of the last minutes.
     #[prost(message, required, tag = "1")]
     usual: Tally,
     #[prost(message, required, tag = "2")]
     usual_client_errors: Tally,
-    /// Those of the last interval, or of as many as usually have [`EXPECTED_MIN`].
+    /// The successes of the last interval, or of as many as usually have [`EXPECTED_MIN`].
     #[prost(message, required, tag = "3")]
     recent: Tally,
 }
@@ -55,7 +55,8 @@ impl Successes {
 
     /// Adds an interval, and returns its client errors that count as failures.
     pub(super) fn add(&mut self, interval: &Interval, settings: &Settings) -> f64 {
-        let (mut successes, mut client_errors) = (0.0, 0.0);
+        let mut successes = 0.0;
+        let mut client_errors = 0.0;
         for sample in Side::BOTH.map(|side| &interval.sides[side]) {
             let faults = |fault, counts_overload: bool| {
                 let is_left_out = |method: &str, row: &Row| {

@@ -9,7 +9,7 @@ use crate::signals::options::signals_of;
 use crate::signals::{FAILURES, RESPONSES, Signal};
 
 /// Says which signals all services have passed in the bake, and then what is not known.
-pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
+pub(super) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
     let bakes: Option<Vec<_>> = services
         .iter()
         .map(|service| service.bake.as_ref())
@@ -17,6 +17,7 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
     let Some(bakes) = bakes else {
         return "an operator ended the bake early, so there is no verdict".to_owned();
     };
+
     let has_passed = |signal: &&Signal| {
         let mut results = bakes.iter().flat_map(|bake| &bake.signals);
         results.all(|result| result.name != signal.name || result.answer() == SignalAnswer::Passes)
@@ -25,18 +26,21 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
     let (ignored, mut unknown): (Vec<_>, Vec<_>) = others
         .into_iter()
         .partition(|signal| signal.settings(&rollout.plan).is_ignored);
-    let mut sentences = vec![if passed
+
+    let has_judged_calls = passed
         .iter()
         .chain(&ignored)
-        .any(|signal| signal.name == FAILURES)
-    {
+        .any(|signal| signal.name == FAILURES);
+    let first = if has_judged_calls {
         format!("it has passed in {}", list(&passed))
     } else {
         format!(
             "its calls were NOT judged. It has passed only in {}",
             list(&passed)
         )
-    }];
+    };
+    let mut sentences = vec![first];
+
     // For a quiet service, this says how little is known.
     let failures = bakes
         .iter()
@@ -48,17 +52,18 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
         });
     sentences.extend(failures.map(|result| format!("In the bake, {}", result.message)));
 
-    let problems = services
+    let mut problems = services
         .iter()
         .map(|service| &service.verdict.control_problem);
-    if let Some(problem) = problems.into_iter().find(|problem| !problem.is_empty()) {
+    if let Some(problem) = problems.find(|problem| !problem.is_empty()) {
         sentences.push(format!("A rollback may do harm, because {problem}"));
     }
-    let responses = bakes.iter().flat_map(|bake| &bake.signals);
-    let compared = Vec::from_iter(
-        responses
-            .filter(|result| result.name == RESPONSES && result.answer() == SignalAnswer::Passes),
-    );
+
+    let compared: Vec<_> = bakes
+        .iter()
+        .flat_map(|bake| &bake.signals)
+        .filter(|result| result.name == RESPONSES && result.answer() == SignalAnswer::Passes)
+        .collect();
     sentences.extend(
         compared
             .iter()
@@ -69,6 +74,7 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
     } else {
         "The values in responses were not looked at".to_owned()
     });
+
     let has_metrics = services
         .iter()
         .any(|service| service.metrics.has_instances());
@@ -80,6 +86,7 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
             .any(|result| result.name == signal.name && result.answer() == SignalAnswer::NotJudged)
     });
     unknown.retain(|signal| signal.name != RESPONSES && (has_metrics || !signal.needs_metrics()));
+
     if !unknown.is_empty() {
         sentences.push(format!("It has no result in {}", list(&unknown)));
     }
@@ -90,13 +97,14 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
         sentences
             .push("To compare CPU and memory too, start the instances with --metrics".to_owned());
     }
+
     // Several services can have the same sentence.
     sentences.dedup();
     sentences.join(". ")
 }
 
-/// For a bake that has compared only the whole service with its baseline.
-pub(super) fn of_service(services: &[Analysis]) -> String {
+/// The message of a bake that has compared only the whole service with its baseline.
+pub(super) fn describe_whole_service(services: &[Analysis]) -> String {
     let sentences = services.iter().map(|Analysis { verdict, .. }| {
         match (unjudged_service(verdict), verdict.canary_calls) {
             (Some(reason), _) => format!("its calls were NOT judged: {reason}"),
@@ -112,7 +120,7 @@ pub(super) fn of_service(services: &[Analysis]) -> String {
 
 /// Such as "failures, latency and size".
 fn list(signals: &[&Signal]) -> String {
-    let names = Vec::from_iter(signals.iter().map(|signal| signal.name));
+    let names: Vec<_> = signals.iter().map(|signal| signal.name).collect();
     match names.split_last() {
         None => "no signal".to_owned(),
         Some((only, [])) => (*only).to_owned(),

@@ -19,19 +19,26 @@ const LAG: usize = 3;
 impl Metrics {
     /// The group that had clearly more calls than its share in the last minute, and its numbers.
     pub(crate) fn bypass(&self, canary: &Canary) -> Option<(String, String)> {
-        let minute = self.last_minute.is_full().then(|| self.traffic(LAG))?;
+        if !self.last_minute.is_full() {
+            return None;
+        }
+
+        let minute = self.traffic(LAG);
         let served = Sides::from_fn(|side| {
             let traffic = &minute[side];
             probes::unexplained(&traffic.served, traffic.seconds) * self.scale(side)
         });
         let all = served.canary + served.control;
+
         let seconds = Sides::from_fn(|side| {
             minute[side].seconds * self.scale(side) / self.ready[side] as f64
         });
-        // Otherwise scrapes of one release are missing, or it has no series of its calls.
+        // If the scrapes of the releases cover different times, some are missing, or one release
+        // has no series of its calls.
         if !(1.0 / 1.5..1.5).contains(&(seconds.canary / seconds.control)) {
             return None;
         }
+
         let is_bypassed = |side: &Side| {
             clearly_exceeds(
                 served[*side] - minute[*side].reported,
@@ -39,7 +46,11 @@ impl Metrics {
             )
         };
         let side = Side::BOTH.into_iter().find(is_bypassed)?;
-        let names = Vec::from_iter(groups(canary)[side].iter().map(ToString::to_string));
+
+        let names: Vec<_> = groups(canary)[side]
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         let message = format!(
             "{} serves {:.0}% of the calls by its own metrics, and its share was at most {:.0}%: {}",
             names.join(" + "),

@@ -33,7 +33,7 @@ pub(super) struct Scraped {
     pub(super) is_chosen: bool,
     pub(super) is_pending: bool,
     pub(super) is_costly: bool,
-    /// Of the last scrape that failed.
+    /// The error of the last scrape that failed.
     pub(super) error: Option<ScrapeError>,
     /// The levels need one minute more than the sums.
     pub(super) window: Window<Entry>,
@@ -96,6 +96,7 @@ impl Scraped {
                 return;
             }
         };
+
         self.failed_in_a_row = 0;
         let entry = &mut self.current;
         entry.answered += 1;
@@ -105,6 +106,7 @@ impl Scraped {
                 .iter()
                 .filter(|(metric, _)| !metric.is_counter()),
         );
+
         if let Some((then, earlier)) = &self.last {
             let growth = scrape
                 .since(earlier)
@@ -128,7 +130,10 @@ impl Scraped {
                 }
             }
         }
-        (self.last, self.lower_scrapes, self.reported) = (Some((at, scrape)), 0, 0.0);
+
+        self.last = Some((at, scrape));
+        self.lower_scrapes = 0;
+        self.reported = 0.0;
     }
 
     /// Returns the served calls since the last interval, and the seconds that they cover.

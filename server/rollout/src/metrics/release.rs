@@ -27,7 +27,7 @@ pub(crate) struct Release {
     pub(crate) latest: Usage,
     /// The time that the scrapes of the window cover.
     pub(crate) seconds: f64,
-    /// Those of the median instance.
+    /// The levels of the median instance.
     pub(crate) levels: BTreeMap<Metric, Level>,
     counts_calls: bool,
 }
@@ -49,12 +49,14 @@ pub(crate) struct Level {
 }
 
 impl Release {
-    pub(super) fn of<'a>(
+    pub(super) fn new<'a>(
         instances: impl Iterator<Item = (&'a InstanceId, &'a Scraped)> + Clone,
         intervals: u32,
     ) -> Release {
         let mut release = Release::default();
-        let (mut answered, mut failed, mut with_workers) = (0, 0, 0);
+        let mut answered = 0;
+        let mut failed = 0;
+        let mut with_workers = 0;
         for (id, instance) in instances.clone() {
             release.instances += 1;
             release.counts_calls |= instance.counts_calls();
@@ -67,7 +69,8 @@ impl Release {
                 continue;
             }
             for (age, entry) in instance.window.last(intervals.min(LONG_WINDOW)).enumerate() {
-                (answered, failed) = (answered + entry.answered, failed + entry.failed);
+                answered += entry.answered;
+                failed += entry.failed;
                 release.seconds += entry.seconds;
                 release.window.add(entry);
                 if age == 0 {
@@ -75,9 +78,11 @@ impl Release {
                 }
             }
         }
+
         release.is_silent |= failed > answered;
         release.is_unusable =
             failed > answered || answered == 0 || 2 * with_workers > release.instances;
+
         let errors = instances.clone().filter_map(|(id, instance)| {
             Some((instance.is_unreadable(), id, instance.error.as_ref()?))
         });
@@ -86,12 +91,12 @@ impl Release {
         {
             release.problem = Some(format!("instance {id} cannot be read: {error}"));
         }
+
         for metric in Metric::LEVELS {
-            let all = Vec::from_iter(
-                instances
-                    .clone()
-                    .filter_map(|(_, instance)| levels(instance, metric, intervals)),
-            );
+            let all: Vec<_> = instances
+                .clone()
+                .filter_map(|(_, instance)| levels(instance, metric, intervals))
+                .collect();
             let median = |of: fn(&Level) -> f64| median(all.iter().map(of));
             if let (Some(first), Some(recent), Some(now)) = (
                 median(|level| level.first),
@@ -115,10 +120,11 @@ impl Release {
 
     /// The reason to suspect this canary, if it does not answer its scrapes and its control does.
     pub(crate) fn silence(&self, control: &Release) -> Option<String> {
-        let problem = self
-            .problem
-            .as_ref()
-            .filter(|_| self.is_silent && control.instances > 0 && !control.is_silent)?;
+        if !self.is_silent || control.instances == 0 || control.is_silent {
+            return None;
+        }
+
+        let problem = self.problem.as_ref()?;
         Some(format!("the metrics of {problem}"))
     }
 
@@ -145,12 +151,10 @@ impl Usage {
 
     fn add(&mut self, entry: &Entry) {
         self.calls += entry.calls;
-        for (metric, value) in entry
-            .metrics
-            .iter()
-            .filter(|(metric, _)| metric.is_counter())
-        {
-            *self.counters.entry(*metric).or_default() += value;
+        for (metric, value) in &entry.metrics {
+            if metric.is_counter() {
+                *self.counters.entry(*metric).or_default() += value;
+            }
         }
     }
 }
@@ -158,7 +162,9 @@ impl Usage {
 /// In a short window, a fifth of it stands for the minute.
 fn levels(instance: &Scraped, metric: Metric, intervals: u32) -> Option<Level> {
     let entries = instance.window.last(intervals);
-    let values = Vec::from_iter(entries.filter_map(|entry| entry.metrics.get(&metric).copied()));
+    let values: Vec<_> = entries
+        .filter_map(|entry| entry.metrics.get(&metric).copied())
+        .collect();
     let length = (values.len() / 5).clamp(1, MINUTE as usize);
     let lowest = |minute: &[f64]| minute.iter().copied().fold(f64::MAX, f64::min);
     Some(Level {

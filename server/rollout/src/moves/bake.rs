@@ -2,7 +2,7 @@
 
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move};
 
-use super::{Action, Decided, Situation, with};
+use super::{Action, Decided, Situation, add_sentences};
 use crate::step::WAIT_MAX;
 
 /// Some waits of a rollout have no limit while calls are missing. A script must get an answer.
@@ -11,7 +11,11 @@ const WAITED_MAX: u32 = 2 * WAIT_MAX;
 pub(super) fn decide(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     let plan = &situation.rollout.plan;
     let needs_baseline = plan.judges_only_service() && plan.if_no_data == IfNoData::Hold;
-    let missing_baseline = situation.unjudged_service.filter(|_| needs_baseline);
+    let missing_baseline = if needs_baseline {
+        situation.unjudged_service
+    } else {
+        None
+    };
 
     let is_over = match action {
         // Without a baseline the bake cannot pass. It needs a minute to see if the control fails.
@@ -26,7 +30,7 @@ pub(super) fn decide(situation: &Situation<'_>, (action, finding): Decided) -> D
     if let Some(control) = situation.worse_control()
         && (is_over || services.any(|service| service.is_control_the_cause()))
     {
-        let finding = with(control, "A rollback may do harm");
+        let finding = add_sentences(control, "A rollback may do harm");
         return (Action::EndBake(Move::GiveUp), finding);
     }
 

@@ -43,13 +43,18 @@ pub(super) struct Calls {
 
 impl Comparison for Calls {
     fn begin_step(&mut self) {
-        (self.served, self.least, self.variance) = Default::default();
+        self.served = Tally::default();
+        self.least = 0.0;
+        self.variance = 0.0;
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         self.count(context, interval);
+
         let metrics = &context.metrics;
-        let suspicion = (metrics.canary.silence(&metrics.control))
+        let suspicion = metrics
+            .canary
+            .silence(&metrics.control)
             .or_else(|| Some(self.shortfall.clone()).filter(|message| !message.is_empty()));
         let mut assessment = match suspicion {
             _ if context.ready.canary.is_empty() => {
@@ -62,6 +67,7 @@ impl Comparison for Calls {
                 .or_else(|| broken_counts(context))
                 .unwrap_or_default(),
         };
+
         let calls = context.calls.map(|calls| Some(calls as f64));
         assessment.metrics = vec![metric("in the step", MetricUnit::Count, calls, None)];
         assessment
@@ -89,24 +95,24 @@ impl Calls {
         {
             return;
         }
-        let own = begun_calls(canary);
-        let all = own + begun_calls(control);
+
+        let canary_calls = begun_calls(canary);
+        let all = canary_calls + begun_calls(control);
         let share = context.step.part();
         let odds = share / (1.0 - share) * canary.coverage / control.coverage;
         let [expected, least] = [odds, SERVED_MIN * odds].map(|odds| odds / (1.0 + odds));
+
         let decay = if self.served.calls > EXPECTED_MIN {
             DECAY
         } else {
             1.0
         };
-        self.served = self.served * decay + Tally::new(own, all * expected);
+        self.served = self.served * decay + Tally::new(canary_calls, all * expected);
         self.least = self.least * decay + all * least;
         self.variance = self.variance * decay + all * least * (1.0 - least);
 
-        let (surplus, noise) = (
-            self.served.total - self.least,
-            2.0 * self.variance.max(0.0).sqrt() + 3.0,
-        );
+        let surplus = self.served.total - self.least;
+        let noise = 2.0 * self.variance.max(0.0).sqrt() + 3.0;
         if surplus < -noise {
             self.short_intervals += 1;
             self.shortfall = format!(
@@ -118,7 +124,8 @@ impl Calls {
             );
         } else if surplus > noise || self.short_intervals < SETTLING {
             // After a shortfall has lasted, only clearly enough calls end the suspicion.
-            (self.short_intervals, self.shortfall) = Default::default();
+            self.short_intervals = 0;
+            self.shortfall = String::new();
         }
     }
 }
@@ -135,14 +142,13 @@ fn begun_calls(sample: &Sample) -> f64 {
 }
 
 fn silence(context: &Context<'_>) -> Option<Assessment> {
-    let (clock, service, plan) = (
-        &context.clock,
-        &context.canary.service,
-        &context.rollout.plan,
-    );
+    let clock = &context.clock;
+    let service = &context.canary.service;
+    let plan = &context.rollout.plan;
     if !clock.lacks_calls() {
         return None;
     }
+
     if clock.baseline_calls > 0.0 {
         let message = format!(
             "callers reported {} calls to {service} in the last {}, where {:.0} are usual",
@@ -152,10 +158,12 @@ fn silence(context: &Context<'_>) -> Option<Assessment> {
         );
         return Some(Assessment::new(Classification::TooFewCalls, message));
     }
+
     let message = format!("no call to {service} was reported");
     if plan.if_no_data == IfNoData::Continue {
         return Some(Assessment::new(Classification::NotJudged, message));
     }
+
     let message = format!(
         "{message}. Send calls through the client crate, gRPC or Envoy{}. For a service without \
          either, the plan needs --if-no-data continue",
@@ -195,7 +203,8 @@ fn broken_counts(context: &Context<'_>) -> Option<Assessment> {
 /// After five times its time, or five minutes, a step passes with fewer calls. But a canary that
 /// has had none gets no large share.
 fn too_few(context: &Context<'_>) -> Option<Assessment> {
-    let (plan, calls) = (&context.rollout.plan, context.calls.canary);
+    let plan = &context.rollout.plan;
+    let calls = context.calls.canary;
     if plan.judges_only_service() {
         return quiet::too_few_calls(context, calls as f64);
     }

@@ -63,6 +63,7 @@ impl Count {
             canary,
             control,
         };
+
         self.step.merge(&totals);
         self.all_steps += totals.canary.all;
         (totals, tolerance)
@@ -72,7 +73,8 @@ impl Count {
     /// time of the bake is over, and again whenever the bake has lasted that time once more.
     /// That comparison is not safe for a frequent method, because one burst could decide it.
     pub(super) fn is_rare_and_worse(&self, context: &Context<'_>) -> bool {
-        let (clock, step) = (context.clock, context.step);
+        let clock = context.clock;
+        let step = context.step;
         let is_due = step.phase == Phase::Bake
             && context.is_time_over()
             && clock.counted % step.intervals < clock.added;
@@ -107,12 +109,14 @@ impl Totals {
     /// Whether the canary is clearly beyond the threshold, even without its worst part.
     pub(super) fn is_clearly_beyond(&self) -> bool {
         let rest = self.canary.without_worst();
-        (self.threshold()).is_some_and(|rate| clearly_exceeds(rest.total, rate * rest.calls))
+        self.threshold()
+            .is_some_and(|rate| clearly_exceeds(rest.total, rate * rest.calls))
     }
 
     /// Whether one look at these totals proves the canary worse, even without its worst part.
     pub(super) fn is_worse(&self) -> bool {
-        let (rest, control) = (self.canary.without_worst(), self.control);
+        let rest = self.canary.without_worst();
+        let control = self.control;
         self.threshold()
             .is_some_and(|highest| rest.mean() > Some(highest))
             && rest.to_rate().chance_above(control.to_rate()) < CHANCE

@@ -75,13 +75,14 @@ struct State {
 impl Comparison for Counts {
     fn begin_step(&mut self) {
         let State { all, methods, bake } = &mut self.state;
-        methods
-            .values_mut()
-            .chain([all])
-            .for_each(Count::begin_step);
+        for count in methods.values_mut().chain([all]) {
+            count.begin_step();
+        }
         bake.begin_step();
         self.last_minute.clear();
-        (self.statuses, self.identities, self.unreachable) = Default::default();
+        self.statuses = Table::default();
+        self.identities.clear();
+        self.unreachable = 0;
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
@@ -89,18 +90,20 @@ impl Comparison for Counts {
             let message = "calls from before the step back may still end";
             return Assessment::new(Classification::NotJudged, message);
         }
+
         let before = self.evidence(context).0;
         if interval.calls() > 0 {
             self.add_all(context, interval);
             self.add_methods(context, interval);
         }
+
         let (evidence, method) = self.evidence(context);
-        let worse = (evidence >= EVIDENCE_THRESHOLD)
-            .then_some(method)
-            .or_else(|| self.worse_rare_method(context).map(Some));
-        let mut assessment = match worse {
-            Some(method) => self.worse(context, method),
-            None => self.not_worse(context),
+        let mut assessment = if evidence >= EVIDENCE_THRESHOLD {
+            self.worse(context, method)
+        } else if let Some(rare_method) = self.worse_rare_method(context) {
+            self.worse(context, Some(rare_method))
+        } else {
+            self.not_worse(context)
         };
         assessment.evidence = evidence;
         assessment.must_store = evidence > before.max(0.5);
@@ -109,10 +112,11 @@ impl Comparison for Counts {
 
     fn state(&self) -> Vec<u8> {
         let mut state = self.state.clone();
-        let mut methods = Vec::from_iter(std::mem::take(&mut state.methods));
+        let mut methods: Vec<_> = std::mem::take(&mut state.methods).into_iter().collect();
         methods.retain(|(_, count)| count.step.excess() > 0.0);
         methods.sort_by(|(_, a), (_, b)| b.test.evidence().total_cmp(&a.test.evidence()));
         state.methods.extend(methods.into_iter().take(STORED_MAX));
+
         for count in state.methods.values_mut().chain([&mut state.all]) {
             count.keep_worst(STORED_MAX);
         }
@@ -146,7 +150,8 @@ impl Counts {
 
     fn add_all(&mut self, context: &Context<'_>, interval: &Interval) {
         let faults = Sides::from_fn(|side| {
-            let (sample, ready) = (&interval.sides[side], &context.ready[side]);
+            let sample = &interval.sides[side];
+            let ready = &context.ready[side];
             let is_ignored = |method: &str, _: &Row| self.settings.ignores(method);
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
             self.outliers[side].add(&faults, sample.unnamed_calls(), ready);
@@ -169,11 +174,13 @@ impl Counts {
             let bake = &mut self.state.bake;
             bake.add(&totals.canary, tolerance, threshold);
         }
+
         match self.last_minute.newest_mut() {
             // Silence must not push faults out of the window.
             Some(newest) if context.clock.silent > 0 => newest.merge(&totals),
             _ => drop(self.last_minute.push(totals)),
         }
+
         let canary = &interval.sides.canary;
         self.unreachable = self.unreachable.saturating_add(canary.load.unreachable);
         for (identity, load) in &canary.identities {
@@ -224,12 +231,14 @@ impl Counts {
 
     fn add_methods(&mut self, context: &Context<'_>, interval: &Interval) {
         let tables = interval.sides.as_ref().map(|sample| &sample.table);
+
         // Callers do not report the methods of each instance. So the faults of one instance can be
         // left out only together with their whole interval.
         let is_skipped = interval.sides.canary.cold_failures > 0
             || self.outliers.canary.standing_out().next().is_some();
         let calls =
             self.expected_parts(context, interval, tables.map(|table| table.calls() as f64));
+
         let methods = &mut self.state.methods;
         for (name, _) in Side::BOTH
             .into_iter()
@@ -241,6 +250,7 @@ impl Counts {
                 methods.entry(name.to_string()).or_default().begin_step();
             }
         }
+
         for (name, count) in methods {
             let faults = tables.map(|table| {
                 let mut faults = Breakdown::default();
@@ -249,6 +259,7 @@ impl Counts {
                 }
                 faults
             });
+
             let rows = tables.canary.of(name).iter();
             for row in rows.filter(|row| self.fault.includes(row.status)) {
                 self.statuses.add(name, Row { set: None, ..*row });
@@ -269,6 +280,7 @@ impl Counts {
                 strongest = (evidence, Some(method.as_str()));
             }
         }
+
         // More services must not cause more false rollbacks.
         strongest.0 /= context.rollout.canaries.len() as f64;
         strongest
@@ -283,6 +295,7 @@ impl Counts {
     fn worse(&self, context: &Context<'_>, method: Option<&str>) -> Assessment {
         let method = method.or_else(|| self.main_method());
         let mut assessment = self.describe(context, Classification::WorseCount, method);
+
         let count = method
             .and_then(|method| self.state.methods.get(method))
             .unwrap_or(&self.state.all);
@@ -292,6 +305,7 @@ impl Counts {
                 "with the earlier steps, the proof has {total:.0} of {calls:.0} calls"
             ));
         }
+
         if self.fault == Fault::Failure && self.unreachable > 0 {
             let calls = self.unreachable;
             assessment.remark(&format!("{calls} calls could use none of its instances"));
@@ -300,6 +314,7 @@ impl Counts {
         if let Some((identity, _)) = identities.max_by_key(|(_, faults)| **faults) {
             assessment.remark(&format!("the caller that reported most is {identity}"));
         }
+
         if self.fault != Fault::Failure {
             let option = match method {
                 Some(method) => format!("'{}:{method}'", self.name),
@@ -343,10 +358,13 @@ impl Counts {
         } else {
             Assessment::default()
         };
+
         let metric = step.metric(self.fault.noun());
         if metric.is_beyond && assessment.classification == Classification::Passes {
-            let worst = step.canary.worst();
-            let worst = worst.filter(|part| step.canary.without(*part).mean() <= metric.threshold);
+            let worst = step
+                .canary
+                .worst()
+                .filter(|part| step.canary.without(*part).mean() <= metric.threshold);
             assessment.remark(&match worst {
                 Some(part) => format!("it is within the threshold without {}", describe_part(part)),
                 None => "chance can explain that it is beyond the threshold".to_owned(),
@@ -357,6 +375,7 @@ impl Counts {
                 "{cold} failures among the first calls of new instances do not count"
             ));
         }
+
         assessment.metrics.push(metric);
         assessment
     }
@@ -376,9 +395,9 @@ impl Counts {
 
     fn minute(&self) -> Totals {
         let mut minute = Totals::default();
-        self.last_minute
-            .iter()
-            .for_each(|totals| minute.merge(totals));
+        for totals in self.last_minute.iter() {
+            minute.merge(totals);
+        }
         minute
     }
 }

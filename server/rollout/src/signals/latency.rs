@@ -68,27 +68,35 @@ impl Comparison for Latency {
             self.add_methods(context, interval);
             self.step.add(context, interval);
         }
+
         let mean = self.rule(context);
         let mut detail = Rule {
             scope: Scope::Detail,
             ..mean.clone()
         };
         detail.threshold.ratio *= DETAIL_FACTOR;
+
         let Some(mut compared) = self.step.all.compare(context, &mean) else {
             return self.judge_estimate(context, detail);
         };
+
         let outlier = self.slow_instance(context);
         self.leave_out_worst_instance(&mut compared, outlier.clone());
         // Methods and percentiles are not known for each instance.
         detail.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
+
         let mut all = vec![compared];
         if self.settings.ignored_methods.is_empty() {
             let means = || self.step.all.kindest(context, &mean).values(0..u32::MAX);
             all.extend(self.step.tails.compare(context, &detail, means));
         }
+
         // The mix within "other" can differ between the releases.
-        let methods = self.step.methods.iter();
-        let methods = methods.filter(|(name, _)| &***name != method::OTHER);
+        let methods = self
+            .step
+            .methods
+            .iter()
+            .filter(|(name, _)| &***name != method::OTHER);
         all.extend(methods.filter_map(|(name, series)| {
             let rule = Rule {
                 name: name.to_string(),
@@ -98,6 +106,7 @@ impl Comparison for Latency {
             };
             series.compare(context, &rule)
         }));
+
         let is_cold = all.iter().any(|compared| {
             compared.metric.canary() > compared.metric.threshold() - mean.allowance
                 && !compared.metric.is_beyond
@@ -121,18 +130,26 @@ impl Latency {
 
     fn add_methods(&mut self, context: &Context<'_>, interval: &Interval) {
         let tables = interval.sides.as_ref().map(|sample| &sample.table);
-        let names = tables.canary.methods().chain(tables.control.methods());
+        let names: BTreeSet<_> = tables
+            .canary
+            .methods()
+            .chain(tables.control.methods())
+            .map(|(name, _)| name)
+            .collect();
         let is_timed = |row: &&Row| row.is_success() && row.sums.micros > 0;
+
         let mut all = Observation::default();
-        for name in BTreeSet::from_iter(names.map(|(name, _)| name)) {
+        for name in names {
             let has_room = self.bodies.len() < 5 * METHODS_MAX || self.bodies.contains_key(name);
             if !has_room || self.settings.ignores(name) {
                 continue;
             }
+
             let control: Sums = tables.control.of(name).iter().filter(is_timed).sum();
             let body = self.bodies.entry(name.clone()).or_default();
             *body += Tally::new(control.body_micros as f64 / 1e3, control.calls as f64);
             let counts_body = body.mean().is_some_and(|mean| mean < BODY_MS_MAX);
+
             let latencies = tables.map(|table| {
                 let mut latencies = Breakdown::default();
                 for Row { set, sums, .. } in table.of(name).iter().filter(is_timed) {
@@ -142,6 +159,7 @@ impl Latency {
                 }
                 latencies
             });
+
             let series = self.step.methods.entry(name.clone()).or_default();
             if let Some(observation) = series.add(context.clock.seen, &latencies) {
                 all.merge(observation);
@@ -170,18 +188,16 @@ impl Latency {
         if mean.classification < Classification::Inconclusive {
             return;
         }
+
         let instances: Breakdown = self.step.instances.iter().sum();
         let means = instances.without_worst().mean().zip(instances.all.mean());
         let part = means.map_or(1.0, |(rest, all)| rest / all);
-        if !mean.rule.is_beyond(Sides::new(
-            part * mean.metric.canary(),
-            mean.metric.control(),
-        )) {
+        let without_worst = Sides::new(part * mean.metric.canary(), mean.metric.control());
+
+        if !mean.rule.is_beyond(without_worst) {
             let otherwise = || "it is within the threshold without its slowest instance".to_owned();
-            (mean.classification, mean.remark) = (
-                Classification::Inconclusive,
-                Some(outlier.unwrap_or_else(otherwise)),
-            );
+            mean.classification = Classification::Inconclusive;
+            mean.remark = Some(outlier.unwrap_or_else(otherwise));
         }
     }
 
@@ -195,21 +211,28 @@ impl Latency {
             )
             .both()
         };
+
         let all: Breakdown = window.iter().sum();
         let part = all.worst()?;
         let Sides {
             canary: own,
             control: others,
         } = means(&all, part)?;
-        let intervals = || Vec::from_iter(window.iter().filter_map(|each| means(each, part)));
+
+        let intervals =
+            || -> Vec<_> { window.iter().filter_map(|each| means(each, part)).collect() };
         let is_proven =
             own > self.settings.threshold.above(others) && sign_test::chance(&intervals()) < 1e-3;
-        let mut ids = context
+        if !is_proven {
+            return None;
+        }
+
+        let id = context
             .instances
             .canary
             .iter()
-            .map(|instance| instance.id());
-        let id = ids.find(|id| is_proven && instance_part(id) == part)?;
+            .map(|instance| instance.id())
+            .find(|id| instance_part(id) == part)?;
         let [own, others] = [own, others].map(|mean| format_value(MetricUnit::Milliseconds, mean));
         Some(format!(
             "instance {id} takes {own}, and the other instances {others}. To go on without it: \
@@ -229,6 +252,7 @@ impl Latency {
             ..detail
         };
         let estimate = self.step.estimate.compare(context, &rule);
+
         let obstacle = match context.origin {
             Origin::Callers => estimate.is_some().then_some(
                 "these callers report no latencies. An estimate from the calls in flight misses \
@@ -239,7 +263,7 @@ impl Latency {
         };
         self.verdict.judge(
             context,
-            Vec::from_iter(estimate),
+            estimate.into_iter().collect(),
             obstacle.map(str::to_owned),
         )
     }
@@ -257,11 +281,10 @@ impl StepWindows {
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) {
-        let (now, loads) = (
-            context.clock.seen,
-            interval.sides.as_ref().map(|sample| &sample.load),
-        );
+        let now = context.clock.seen;
+        let loads = interval.sides.as_ref().map(|sample| &sample.load);
         self.tails.add(now, loads);
+
         let mut instances = Breakdown::default();
         for (id, load) in &interval.sides.canary.instances {
             if !load.latency_total.is_zero() {
@@ -274,6 +297,7 @@ impl StepWindows {
             }
         }
         self.instances.push(instances);
+
         if !loads.control.is_timed() && context.origin != Origin::Instances {
             let in_flight = loads
                 .map(|load| Tally::new(1e3 * load.time_in_flight.as_secs_f64(), load.calls as f64));
@@ -284,12 +308,14 @@ impl StepWindows {
 
 /// The extra CPU time for each call of a JVM that still compiles. It cannot explain a longer delay.
 fn compile_ms(context: &Context<'_>) -> Option<f64> {
+    if !context.metrics.canary.is_compiling() {
+        return None;
+    }
+
     let cpu = context.metrics.as_ref().map(|release| {
         let seconds = *release.window.counters.get(&Metric::Cpu)?;
         Tally::new(1e3 * seconds, release.window.calls).mean()
     });
-    let cpu = cpu
-        .both()
-        .filter(|_| context.metrics.canary.is_compiling())?;
-    Some((cpu.canary - cpu.control).max(0.0))
+    let Sides { canary, control } = cpu.both()?;
+    Some((canary - control).max(0.0))
 }

@@ -82,14 +82,22 @@ impl Comparison for Means {
                 *known = rule;
             }
         }
+
         let is_due = context.step.phase == Phase::Bake && context.is_time_over();
         let obstacle = obstacle.or_else(|| {
             let is_early = self.decides == Decides::AtEndOfBake && !is_due;
             is_early.then(|| "it decides at the end of the bake".to_owned())
         });
-        let series = self.series.values().filter(|_| obstacle.is_none());
-        let compared = series.filter_map(|(rule, series)| series.compare(context, rule));
-        self.verdict.judge(context, compared.collect(), obstacle)
+
+        let compared = match obstacle {
+            Some(_) => Vec::new(),
+            None => self
+                .series
+                .values()
+                .filter_map(|(rule, series)| series.compare(context, rule))
+                .collect(),
+        };
+        self.verdict.judge(context, compared, obstacle)
     }
 }
 
@@ -110,6 +118,7 @@ impl Verdict {
             let reason = "both releases need successful calls in 10 intervals of this step";
             (!all.iter().any(|compared| compared.has_enough)).then(|| reason.to_owned())
         });
+
         let mut assessment = match (all.first(), obstacle) {
             (Some(first), ..) if first.classification > Classification::NotJudged => {
                 self.describe(context, first)
@@ -120,27 +129,22 @@ impl Verdict {
                 "",
             ),
         };
+
         // Among 20 methods, some are always beyond their threshold by chance.
         let (methods, others): (Vec<_>, Vec<_>) = all
             .iter()
             .partition(|each| each.rule.scope == Scope::Method);
         if assessment.classification <= Classification::NotJudged {
             for compared in &others {
-                if let Some(remark) = &compared.remark {
-                    let beyond = if compared.classification == Classification::NotJudged {
-                        "is not judged, because"
-                    } else if compared.metric.is_beyond {
-                        "is beyond its threshold, but"
-                    } else {
-                        "passes, and"
-                    };
-                    assessment.remark(&format!("the {} {beyond} {remark}", compared.rule.subject));
+                if let Some(remark) = explain_remark(compared) {
+                    assessment.remark(&remark);
                 }
             }
         }
         if assessment.classification == Classification::Passes {
             assessment.remark(&rare_methods(&methods));
         }
+
         let shown = all.iter().enumerate().filter(|(index, compared)| {
             compared.rule.scope != Scope::Method
                 || compared.classification > Classification::NotJudged && *index < METHODS_SHOWN
@@ -160,6 +164,7 @@ impl Verdict {
             context.canary.control_names(),
         );
         let mut assessment = Assessment::new(compared.classification, message);
+
         let option = match rule.scope {
             Scope::Method => format!("--ignore '{}:{}'", self.signal, rule.name),
             _ => format!(
@@ -178,11 +183,29 @@ impl Verdict {
     }
 }
 
+/// A sentence about a mean that does not stop the step, if the mean has a remark.
+fn explain_remark(compared: &Compared) -> Option<String> {
+    let remark = compared.remark.as_ref()?;
+    let result = if compared.classification == Classification::NotJudged {
+        "is not judged, because"
+    } else if compared.metric.is_beyond {
+        "is beyond its threshold, but"
+    } else {
+        "passes, and"
+    };
+    Some(format!("the {} {result} {remark}", compared.rule.subject))
+}
+
 /// Names the methods that had too few calls. Empty without any.
 fn rare_methods(methods: &[&Compared]) -> String {
     let mut rare = methods.iter().filter(|compared| !compared.has_enough);
-    let named = rare.by_ref().take(METHODS_SHOWN);
-    let named = Vec::from_iter(named.map(|compared| compared.rule.name.as_str())).join(", ");
+    let names: Vec<&str> = rare
+        .by_ref()
+        .take(METHODS_SHOWN)
+        .map(|compared| compared.rule.name.as_str())
+        .collect();
+    let named = names.join(", ");
+
     match rare.count() {
         _ if named.is_empty() => named,
         0 => format!("there were too few calls to judge {named}"),

@@ -18,38 +18,54 @@ const OPTIONS_MAX: usize = 32;
 pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
     for (field, entries) in [("threshold", &plan.thresholds), ("ignore", &plan.ignore)] {
         if entries.len() > OPTIONS_MAX {
-            let (count, rule) = (entries.len(), format!("must be at most {OPTIONS_MAX}"));
+            let count = entries.len();
+            let rule = format!("must be at most {OPTIONS_MAX}");
             return Err(Invalid::new(field, format_args!("{count} entries"), rule));
         }
     }
+
     for entry in &plan.thresholds {
-        let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
-        let signal = find("threshold", entry, name, |signal| {
-            signal.threshold.is_some()
-        })?;
-        if signal.changed(Threshold::new(1.0, 0.0), value).is_none() {
-            let rule = format!(
-                "must have a ratio from 1x to 1000x, such as {name}=2x, or a margin, such as \
-                 {name}=+5{}",
-                signal.margin_unit().0
-            );
-            return Err(Invalid::new("threshold", entry, rule));
-        }
+        check_threshold(entry)?;
     }
     for entry in &plan.ignore {
-        let Some((name, ignored)) = entry.split_once(':') else {
-            find("ignore", entry, entry, |_| true)?;
-            continue;
-        };
-        find("ignore", entry, name, Signal::has_methods)?;
-        if !method::is_valid(ignored) {
-            let rule = "must name a method as the verdict does, such as 'successes:GET /items/*'";
-            return Err(Invalid::new("ignore", entry, rule));
-        }
-        if name == RESPONSES && !is_method_or_trait(ignored) {
-            let rule = "must name a method or a trait, such as 'responses:GET /items' or 'responses:field price'";
-            return Err(Invalid::new("ignore", entry, rule));
-        }
+        check_ignore(entry)?;
+    }
+    Ok(())
+}
+
+/// Checks one `--threshold`, such as `latency=2x`.
+fn check_threshold(entry: &str) -> Result<(), Invalid> {
+    let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
+    let signal = find("threshold", entry, name, |signal| {
+        signal.threshold.is_some()
+    })?;
+
+    if signal.changed(Threshold::new(1.0, 0.0), value).is_none() {
+        let rule = format!(
+            "must have a ratio from 1x to 1000x, such as {name}=2x, or a margin, such as \
+             {name}=+5{}",
+            signal.margin_unit().0
+        );
+        return Err(Invalid::new("threshold", entry, rule));
+    }
+    Ok(())
+}
+
+/// Checks one `--ignore`, such as `size` or `successes:GET /items/*`.
+fn check_ignore(entry: &str) -> Result<(), Invalid> {
+    let Some((name, ignored)) = entry.split_once(':') else {
+        find("ignore", entry, entry, |_| true)?;
+        return Ok(());
+    };
+
+    find("ignore", entry, name, Signal::has_methods)?;
+    if !method::is_valid(ignored) {
+        let rule = "must name a method as the verdict does, such as 'successes:GET /items/*'";
+        return Err(Invalid::new("ignore", entry, rule));
+    }
+    if name == RESPONSES && !is_method_or_trait(ignored) {
+        let rule = "must name a method or a trait, such as 'responses:GET /items' or 'responses:field price'";
+        return Err(Invalid::new("ignore", entry, rule));
     }
     Ok(())
 }
@@ -73,7 +89,8 @@ pub fn signal_rules(plan: &Plan) -> Vec<SignalRule> {
 
 /// The signals in the verdict of a plan.
 pub(crate) fn signals_of(plan: &Plan) -> impl Iterator<Item = &'static Signal> {
-    let (has_counters, has_queries) = (!plan.counters.is_empty(), !plan.queries.is_empty());
+    let has_counters = !plan.counters.is_empty();
+    let has_queries = !plan.queries.is_empty();
     SIGNALS.iter().filter(move |signal| match signal.name {
         COUNTERS => has_counters,
         QUERIES => has_queries,
@@ -96,7 +113,9 @@ fn with_ids_replaced(mut methods: Vec<String>) -> Vec<String> {
         {
             let mut reported = String::new();
             method::write_http(&mut reported, &verb.to_uppercase(), path);
-            methods.extend((!methods.contains(&reported)).then_some(reported));
+            if !methods.contains(&reported) {
+                methods.push(reported);
+            }
         }
     }
     methods
@@ -111,12 +130,9 @@ fn find(
 ) -> Result<&'static Signal, Invalid> {
     let signals = || SIGNALS.iter().filter(|signal| allowed(signal));
     signals().find(|signal| signal.name == name).ok_or_else(|| {
-        let names = Vec::from_iter(signals().map(|signal| signal.name)).join(", ");
-        Invalid::new(
-            field,
-            entry,
-            format!("must name one of these signals: {names}"),
-        )
+        let names: Vec<&str> = signals().map(|signal| signal.name).collect();
+        let rule = format!("must name one of these signals: {}", names.join(", "));
+        Invalid::new(field, entry, rule)
     })
 }
 
@@ -125,24 +141,27 @@ impl Signal {
     pub(crate) fn settings(&self, plan: &Plan) -> Settings {
         // The calls without a success include the failed ones. So what a plan says about failures
         // would have no effect if it did not hold for them too.
-        let is_own = |name: &str| name == self.name || (name, self.name) == (FAILURES, SUCCESSES);
-        let own = |entries: &[String], separator: char| -> Vec<String> {
-            let entries = entries
+        let applies = |name: &str| name == self.name || (name, self.name) == (FAILURES, SUCCESSES);
+        let values = |entries: &[String], separator: char| -> Vec<String> {
+            entries
                 .iter()
-                .filter_map(|entry| entry.split_once(separator));
-            let own = entries.filter(|(name, _)| is_own(name));
-            own.map(|(_, value)| value.to_owned()).collect()
+                .filter_map(|entry| entry.split_once(separator))
+                .filter(|(name, _)| applies(name))
+                .map(|(_, value)| value.to_owned())
+                .collect()
         };
-        let default = self
+
+        let mut threshold = self
             .threshold
             .map_or(Threshold::new(1.0, 0.0), |(default, _)| default);
-        let changes = own(&plan.thresholds, '=').into_iter();
+        for value in values(&plan.thresholds, '=') {
+            threshold = self.changed(threshold, &value).unwrap_or(threshold);
+        }
+
         Settings {
-            threshold: changes.fold(default, |old, value| {
-                self.changed(old, &value).unwrap_or(old)
-            }),
-            is_ignored: plan.ignore.iter().any(|name| is_own(name)),
-            ignored_methods: with_ids_replaced(own(&plan.ignore, ':')),
+            threshold,
+            is_ignored: plan.ignore.iter().any(|name| applies(name)),
+            ignored_methods: with_ids_replaced(values(&plan.ignore, ':')),
         }
     }
 
@@ -158,10 +177,12 @@ impl Signal {
         let number = |text: &str, range: std::ops::RangeInclusive<f64>| {
             text.parse().ok().filter(|number| range.contains(number))
         };
+
         let Some(margin) = value.strip_prefix('+') else {
             let ratio = number(value.strip_suffix('x')?, 1.0..=1e3)?;
             return Some(Threshold { ratio, ..threshold });
         };
+
         let (suffix, scale) = self.margin_unit();
         let margin = number(margin.strip_suffix(suffix)?, 0.0..=1e9)? / scale;
         Some(Threshold {
@@ -183,16 +204,20 @@ impl Signal {
         if settings.is_ignored {
             return "ignored".to_owned();
         }
-        let (Threshold { ratio, margin }, (suffix, scale)) =
-            (settings.threshold, self.margin_unit());
+
+        let Threshold { ratio, margin } = settings.threshold;
+        let (suffix, scale) = self.margin_unit();
         let numbers = match (margin * scale) as f32 {
             _ if self.threshold.is_none() => String::new(),
             0.0 => format!("{ratio}x"),
             margin => format!("{ratio}x and +{margin}{suffix}"),
         };
-        let ignored = settings.ignored_methods.iter();
-        let parts = [numbers, self.exception.to_owned()].into_iter();
-        let parts = parts.chain(ignored.map(|method| format!("without {method}")));
-        Vec::from_iter(parts.filter(|part| !part.is_empty())).join("; ")
+
+        let mut parts = vec![numbers, self.exception.to_owned()];
+        parts.retain(|part| !part.is_empty());
+        for method in &settings.ignored_methods {
+            parts.push(format!("without {method}"));
+        }
+        parts.join("; ")
     }
 }

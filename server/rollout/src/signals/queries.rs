@@ -20,7 +20,7 @@ use crate::step::{OBSERVATIONS_MIN, Phase};
 #[derive(Debug)]
 pub(super) struct Queries {
     means: Means,
-    /// By query.
+    /// The results so far, by the name of the query.
     windows: BTreeMap<String, Windows>,
 }
 
@@ -51,6 +51,7 @@ impl Queries {
             can_be_worse,
             problem,
         } = self.windows.get(name).cloned().unwrap_or_default();
+
         let is_bake = context.step.phase == Phase::Bake;
         match problem {
             Some(Problem::Failed(problem)) => Some(problem),
@@ -83,11 +84,12 @@ impl Comparison for Queries {
                 .is_ok_and(|values| !answer.must_not_fall || values.control > 0.0);
             windows.problem = answer.values.as_ref().err().cloned();
         }
+
         let mut assessment = self.means.add(context, interval);
         let mut names = context.rollout.plan.queries.iter();
         let obstacle = names.find_map(|name| Some((name, self.obstacle(context, name)?)));
-        if let Some((name, obstacle)) =
-            obstacle.filter(|_| assessment.classification < Classification::WorseMean)
+        if let Some((name, obstacle)) = obstacle
+            && assessment.classification < Classification::WorseMean
         {
             assessment.classification = Classification::Inconclusive;
             assessment.message = format!("the query `{name}` {obstacle}");
@@ -102,7 +104,8 @@ fn observe(
     settings: &Settings,
 ) -> Result<Vec<Observed>, String> {
     let observed = interval.answers.iter().filter_map(|answer| {
-        let (name, values) = (&answer.name, answer.values.as_ref().ok()?);
+        let name = &answer.name;
+        let values = answer.values.as_ref().ok()?;
         let subject = format!("value of the query `{name}`");
         let rule = Rule {
             must_not_fall: answer.must_not_fall,

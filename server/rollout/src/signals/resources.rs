@@ -33,22 +33,30 @@ type Observations = Result<Vec<Observed>, String>;
 
 pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = releases(context)?;
-    let load = releases.map(|release| release.window.calls / release.seconds);
-    let load = load.canary / load.control;
-    let (name, subject) = ("CPU for a call", "CPU time for each call");
-    let mut rule = Rule::new(name, subject, MetricUnit::Milliseconds, settings.threshold);
+    let rates = releases.map(|release| release.window.calls / release.seconds);
+    let load = rates.canary / rates.control;
     if !has_series(releases, Metric::Cpu) {
         return Err("a release has no series of its CPU time".to_owned());
-    } else if !(1.0 / LOAD_FACTOR..=LOAD_FACTOR).contains(&load) {
+    }
+    if !(1.0 / LOAD_FACTOR..=LOAD_FACTOR).contains(&load) {
         return Err(format!(
             "each instance of the canary has {load:.1} times the calls of one of the control"
         ));
-    } else if releases.canary.is_compiling() {
+    }
+
+    let mut rule = Rule::new(
+        "CPU for a call",
+        "CPU time for each call",
+        MetricUnit::Milliseconds,
+        settings.threshold,
+    );
+    if releases.canary.is_compiling() {
         rule.caveat = Some((
             Classification::NotJudged,
             "its JVM still compiles".to_owned(),
         ));
     }
+
     Ok(vec![observe(rule, releases, |release| {
         Tally::new(
             1e3 * release.latest.count(Metric::Cpu),
@@ -71,6 +79,7 @@ pub(super) fn outgoing_calls(
             format!("{reason}, and not both releases report calls of their own")
         });
     }
+
     let mut observed = scraped.unwrap_or_default();
     observed.extend(reported_outgoing_calls(interval, settings.threshold));
     Ok(observed)
@@ -78,7 +87,12 @@ pub(super) fn outgoing_calls(
 
 fn reported_outgoing_calls(interval: &Interval, threshold: Threshold) -> Vec<Observed> {
     let outgoing = &interval.outgoing;
-    let services = BTreeSet::from_iter(outgoing.canary.keys().chain(outgoing.control.keys()));
+    let services: BTreeSet<_> = outgoing
+        .canary
+        .keys()
+        .chain(outgoing.control.keys())
+        .collect();
+
     let observed = services.into_iter().flat_map(|service| {
         let calls = |side| outgoing[side].get(service).copied().unwrap_or_default();
         let noun = format!("calls to {service}");
@@ -101,11 +115,14 @@ fn reported_outgoing_calls(interval: &Interval, threshold: Threshold) -> Vec<Obs
 }
 
 fn scraped_outgoing_calls(context: &Context<'_>, settings: &Settings) -> Observations {
-    let (releases, mut observed) = (releases(context)?, Vec::new());
+    let releases = releases(context)?;
+    let mut observed = Vec::new();
     let peers = Peer::ALL.into_iter();
     for peer in peers.filter(|peer| has_series(releases, Metric::Outgoing(*peer))) {
-        let (outgoing, noun) = (Metric::Outgoing(peer), Metric::Outgoing(peer).noun());
+        let outgoing = Metric::Outgoing(peer);
+        let noun = Metric::Outgoing(peer).noun();
         observed.push(per_call(noun, outgoing, releases, settings.threshold));
+
         let rule = failed_rule(noun, settings.threshold);
         observed.push(observe(rule, releases, |release| {
             Tally::new(
@@ -114,7 +131,8 @@ fn scraped_outgoing_calls(context: &Context<'_>, settings: &Settings) -> Observa
             )
         }));
     }
-    some(
+
+    require_any(
         observed,
         "the releases have no known series of outgoing calls in common",
     )
@@ -129,9 +147,11 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
             let levels = releases.map(|release| release.levels.get(&metric)).both()?;
             let threshold =
                 Threshold::new(factor * settings.threshold.ratio, settings.threshold.margin);
-            let (noun, rise) = (metric.noun(), rise.max(levels.control.now / 10.0));
+            let noun = metric.noun();
+            let rise = rise.max(levels.control.now / 10.0);
             let mut rule = Rule::new(noun, &format!("level of {noun}"), unit, threshold);
             rule.ages = 1;
+
             let level = levels.canary;
             if level.now - level.first <= rise {
                 rule.caveat = Some((Classification::Passes, "it does not rise".to_owned()));
@@ -141,10 +161,12 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
                     "it may have stopped rising".to_owned(),
                 ));
             }
+
             let sides = levels.map(|level| Tally::new(level.now, 1.0).into());
             Some(Observed { rule, sides })
         });
-    some(
+
+    require_any(
         observed.collect(),
         "the releases have no series of files, threads or memory in common",
     )
@@ -157,6 +179,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
         let metric = Metric::Named(index);
         let mut observed = per_call(&counter.series, metric, releases, settings.threshold);
         observed.rule.must_not_fall = counter.must_not_fall;
+
         // Many exporters create a series when it first counts, so a missing one counts as 0.
         let missing = match releases.map(|release| release.window.counters.get(&metric)) {
             Sides {
@@ -182,25 +205,26 @@ fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a Release>, String> 
         .into_iter()
         .filter(|side| releases[*side].is_unusable);
     let problem = unusable.find_map(|side| releases[side].problem.as_ref());
-    Err(
-        match (
-            releases.canary.instances,
-            releases.control.instances,
-            problem,
-        ) {
-            (0, 0, _) => "the instances have no --metrics".to_owned(),
-            (0, ..) => format!(
-                "the instances of {} have no --metrics",
-                context.canary.group
-            ),
-            (.., Some(problem)) => format!("the metrics of {problem}"),
-            (_, 0, _) => format!(
-                "the instances of {} have no --metrics",
-                context.canary.control_names()
-            ),
-            _ => return Ok(releases),
-        },
-    )
+
+    let instances = releases.map(|release| release.instances);
+    let reason = if instances.canary == 0 && instances.control == 0 {
+        "the instances have no --metrics".to_owned()
+    } else if instances.canary == 0 {
+        format!(
+            "the instances of {} have no --metrics",
+            context.canary.group
+        )
+    } else if let Some(problem) = problem {
+        format!("the metrics of {problem}")
+    } else if instances.control == 0 {
+        format!(
+            "the instances of {} have no --metrics",
+            context.canary.control_names()
+        )
+    } else {
+        return Ok(releases);
+    };
+    Err(reason)
 }
 
 fn has_series(releases: Sides<&Release>, metric: Metric) -> bool {
@@ -231,10 +255,8 @@ fn per_call_rule(name: &str, threshold: Threshold) -> Rule {
 }
 
 fn failed_rule(noun: &str, threshold: Threshold) -> Rule {
-    let (name, threshold) = (
-        format!("failed {noun}"),
-        Threshold::new(threshold.ratio, 0.01),
-    );
+    let name = format!("failed {noun}");
+    let threshold = Threshold::new(threshold.ratio, 0.01);
     Rule::new(
         &name,
         &format!("rate of {name}"),
@@ -249,12 +271,14 @@ fn observe(rule: Rule, releases: Sides<&Release>, tally: impl Fn(&Release) -> Ta
 
 /// Few events can decide such a mean, as they can that of one method.
 fn detail(rule: Rule, tallies: Sides<Tally>) -> Observed {
-    let (scope, sides) = (Scope::Detail, tallies.map(Into::into));
+    let scope = Scope::Detail;
+    let sides = tallies.map(Into::into);
     let rule = Rule { scope, ..rule };
     Observed { rule, sides }
 }
 
-fn some(observed: Vec<Observed>, otherwise: &str) -> Observations {
+/// Fails with the reason `otherwise` if nothing was observed.
+fn require_any(observed: Vec<Observed>, otherwise: &str) -> Observations {
     if observed.is_empty() {
         Err(otherwise.to_owned())
     } else {

@@ -137,11 +137,11 @@ struct Trait<'a> {
 impl Comparison for Responses {
     fn begin_step(&mut self) {
         for kind in self.kinds.values_mut() {
-            let counts = kind
-                .traits
-                .values_mut()
-                .chain([&mut kind.never_lost, &mut kind.never_lost_field]);
-            counts.for_each(Count::begin_step);
+            for count in kind.traits.values_mut() {
+                count.begin_step();
+            }
+            kind.never_lost.begin_step();
+            kind.never_lost_field.begin_step();
             kind.pending = Sides::default();
         }
         self.step = StepTotals::default();
@@ -151,10 +151,14 @@ impl Comparison for Responses {
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         let before = self.evidence(context);
         self.add_samples(context, interval);
-        let (evidence, ranked) = (self.evidence(context), self.ranked());
+
+        let evidence = self.evidence(context);
+        let ranked = self.ranked();
         let find = |holds: &dyn Fn(&Count) -> bool| ranked.iter().find(|each| holds(each.count));
-        let worse = (ranked.first().filter(|_| evidence >= EVIDENCE_THRESHOLD))
-            .or_else(|| find(&|count| count.is_rare_and_worse(context)));
+        let worse = match ranked.first() {
+            Some(first) if evidence >= EVIDENCE_THRESHOLD => Some(first),
+            _ => find(&|count| count.is_rare_and_worse(context)),
+        };
         let assessment = if let Some(worse) = worse {
             self.describe_loss(context, Classification::WorseCount, *worse)
         } else if let Some(message) = self.faulty_instance(context) {
@@ -164,6 +168,7 @@ impl Comparison for Responses {
         } else {
             self.describe_samples(context)
         };
+
         Assessment {
             evidence,
             must_store: evidence > before.max(0.5),
@@ -196,14 +201,16 @@ impl Comparison for Responses {
 impl Responses {
     pub(super) fn new(weight: f64, settings: Settings, state: &[u8]) -> Self {
         let state = State::decode(state).unwrap_or_default();
+
         let mut kinds = BTreeMap::new();
         for stored in state.traits {
-            let kind = kinds.entry((stored.method, Status::from_number(stored.status)));
-            (kind.or_insert_with(Kind::new).traits).insert(stored.name, stored.count);
+            let key = (stored.method, Status::from_number(stored.status));
+            let kind = kinds.entry(key).or_insert_with(Kind::new);
+            kind.traits.insert(stored.name, stored.count);
         }
         for lost in state.lost_by_control {
-            let kind = kinds.entry((lost.method, Status::from_number(lost.status)));
-            let kind = kind.or_insert_with(Kind::new);
+            let key = (lost.method, Status::from_number(lost.status));
+            let kind = kinds.entry(key).or_insert_with(Kind::new);
             // Only a trait with a count is compared again, and so can recover.
             let count = kind.traits.entry(lost.name.clone());
             count.or_insert_with(|| kind.never_lost.clone());
@@ -211,6 +218,7 @@ impl Responses {
                 .insert(lost.name, Sides::new(lost.canary, lost.control));
             kind.part_of_calls = lost.part_of_calls;
         }
+
         Self {
             weight,
             settings,
@@ -222,7 +230,27 @@ impl Responses {
     }
 
     fn add_samples(&mut self, context: &Context<'_>, interval: &Interval) {
-        let mut of_canary = Samples::default();
+        let canary_samples = self.add_pending(context, interval);
+
+        let control = &interval.sides.control;
+        for ((method, _), kind) in &mut self.kinds {
+            kind.compare_pending(&self.settings);
+
+            let sums: Sums = control.table.of(method).iter().sum();
+            let part = Tally::new(sums.calls as f64, control.load.calls as f64);
+            kind.part_of_calls = kind.part_of_calls * RECENT + part;
+        }
+
+        let lacking = count(canary_samples.rows(), |sampled| !sampled.lost.is_empty());
+        self.outliers.add(&lacking, 0.0, &context.ready.canary);
+        self.step.add(&canary_samples, &interval.sides.canary);
+        self.add_methods(&canary_samples, &interval.sides.canary);
+    }
+
+    /// Adds the samples of an interval to the pending ones of their kinds. Returns those of the
+    /// canary.
+    fn add_pending(&mut self, context: &Context<'_>, interval: &Interval) -> Samples {
+        let mut canary_samples = Samples::default();
         for side in Side::BOTH {
             for (sampled, responses) in interval.sides[side].samples.rows() {
                 let key = (sampled.method.clone(), sampled.status);
@@ -230,34 +258,34 @@ impl Responses {
                 if !has_room || self.settings.ignores(&sampled.method) {
                     continue;
                 }
+
                 let mut sampled = sampled.clone();
                 sampled.lost.retain(|name| !self.settings.ignores(name));
-                // The only instance of a release is the release.
-                (sampled.instance).take_if(|_| context.ready[side].len() <= 1);
+                // The only instance of a release must not be left out as an outlier.
+                if context.ready[side].len() <= 1 {
+                    sampled.instance = None;
+                }
+
                 if side == Side::Canary {
-                    of_canary.add(sampled.clone(), responses);
+                    canary_samples.add(sampled.clone(), responses);
                 }
                 let kind = self.kinds.entry(key).or_insert_with(Kind::new);
                 kind.pending[side].add(sampled, responses);
             }
         }
-        let control = &interval.sides.control;
-        for ((method, _), kind) in &mut self.kinds {
-            kind.compare_pending(&self.settings);
-            let of_method: Sums = control.table.of(method).iter().sum();
-            let part = Tally::new(of_method.calls as f64, control.load.calls as f64);
-            kind.part_of_calls = kind.part_of_calls * RECENT + part;
-        }
-        let lacking = count(of_canary.rows(), |sampled| !sampled.lost.is_empty());
-        self.outliers.add(&lacking, 0.0, &context.ready.canary);
-        self.step.add(&of_canary, &interval.sides.canary);
-        let called = interval.sides.canary.table.methods();
-        let called =
-            called.filter(|(name, rows)| ***name != *OTHER && rows.iter().any(Row::is_success));
-        let sampled = of_canary
-            .rows()
-            .map(|(sampled, _)| (&*sampled.method, true));
-        for (name, has_sample) in called.map(|(name, _)| (&**name, false)).chain(sampled) {
+        canary_samples
+    }
+
+    /// Records the methods of the canary, and whether each has had a sample.
+    fn add_methods(&mut self, samples: &Samples, calls: &Sample) {
+        let called = calls
+            .table
+            .methods()
+            .filter(|(name, rows)| ***name != *OTHER && rows.iter().any(Row::is_success))
+            .map(|(name, _)| (&**name, false));
+        let sampled = samples.rows().map(|(sampled, _)| (&*sampled.method, true));
+
+        for (name, has_sample) in called.chain(sampled) {
             let has_room = self.methods.len() < KINDS_MAX || self.methods.contains_key(name);
             if has_room && !self.settings.ignores(name) {
                 *self.methods.entry(name.to_owned()).or_default() |= has_sample;
@@ -305,7 +333,7 @@ impl Responses {
                 count,
             })
         });
-        let mut ranked = Vec::from_iter(traits);
+        let mut ranked: Vec<_> = traits.collect();
         ranked.sort_by(|a, b| b.count.test.evidence().total_cmp(&a.count.test.evidence()));
         ranked
     }
@@ -335,15 +363,18 @@ impl Kind {
     }
 
     fn compare_pending(&mut self, settings: &Settings) {
-        if (Side::BOTH.into_iter()).any(|side| self.pending[side].rows().len() == 0) {
-            if (Side::BOTH.into_iter()).any(|side| self.pending[side].rows().len() > PENDING_MAX) {
+        let Sides { canary, control } = self.pending.as_ref().map(|samples| samples.rows().len());
+        if canary == 0 || control == 0 {
+            if canary.max(control) > PENDING_MAX {
                 self.pending = Sides::default();
             }
             return;
         }
+
         let samples = std::mem::take(&mut self.pending);
         let rows = samples.canary.rows().chain(samples.control.rows());
-        for name in BTreeSet::from_iter(rows.flat_map(|(sampled, _)| &sampled.lost)) {
+        let lost: BTreeSet<_> = rows.flat_map(|(sampled, _)| &sampled.lost).collect();
+        for name in lost {
             if self.traits.len() < TRAITS_MAX && !self.traits.contains_key(name) {
                 let earlier = if is_field(name) {
                     &self.never_lost_field
@@ -353,6 +384,7 @@ impl Kind {
                 self.traits.insert(name.clone(), earlier.clone());
             }
         }
+
         // A body that was not read says nothing about its fields, so it is no sample of a field.
         let add = |own: &mut Count, is_field: bool, name: Option<&String>| {
             let lacking = samples.as_ref().map(|side| {
@@ -363,6 +395,7 @@ impl Kind {
                     name.is_some_and(|name| sampled.lost.contains(name))
                 })
             });
+
             let totals = lacking.as_ref().map(|side| side.all);
             if totals.map(Tally::mean).both().is_some() {
                 own.add(
@@ -374,6 +407,7 @@ impl Kind {
             }
             totals
         };
+
         add(&mut self.never_lost, false, None);
         add(&mut self.never_lost_field, true, None);
         for (name, own) in &mut self.traits {
@@ -393,6 +427,7 @@ impl StepTotals {
             let tally = Tally::new((!sampled.lost.is_empty()).into(), 1.0) * responses as f64;
             *by_method.entry(&sampled.method).or_default() += tally;
         }
+
         // A frequent method has no more samples than a rare one.
         for (method, lacking) in by_method {
             let of_method: Sums = calls.table.of(method).iter().sum();

@@ -46,10 +46,12 @@ impl Restarts {
 impl Comparison for Restarts {
     fn add(&mut self, context: &Context<'_>, _: &Interval) -> Assessment {
         for side in Side::BOTH {
-            let running = context.instances[side].iter();
-            let running = running.filter(|instance| instance.suspect_since().is_none());
+            let running = context.instances[side]
+                .iter()
+                .filter(|instance| instance.suspect_since().is_none());
             self.instances[side] = running.count().max(self.instances[side]);
         }
+
         let restarts = context.canary.restarts.iter();
         let (canary, control): (Vec<_>, Vec<_>) =
             restarts.partition(|restart| restart.is_of_canary);
@@ -61,31 +63,40 @@ impl Comparison for Restarts {
                 ..Assessment::default()
             };
         };
+
         let instances = self.instances.map(|count| count as f64);
         let part = (instances.canary / (instances.canary + instances.control)).max(PART_MIN);
         let expected = f64::from(events(&control)) * part / (1.0 - part);
+
         let window_ms = (step::interval(&context.rollout.plan) * LONG_WINDOW).as_millis() as u64;
         let are_too_many = events(&canary) >= EVENTS_MIN
             && f64::from(events(&canary)) > f64::from(EVENTS_MIN) * expected
             && context.now_ms.abs_diff(last.exit.at_ms) < window_ms;
+
         let counted = if instances.canary > 1.0 {
             without_outlier(&canary)
         } else {
             canary.clone()
         };
         let is_one_instance = counted.is_empty();
-        // One restart is no bad release.
+
+        // One restart is no evidence of a bad release, so the first event does not count.
         let counted = (events(&counted) - 1).max(0);
         let likelihood_ratio =
             RATIO.powi(counted) / (RATIO * part + 1.0 - part).powi(counted + events(&control));
         let evidence = likelihood_ratio * self.weight / context.rollout.canaries.len() as f64;
-        let classification = match are_too_many {
-            _ if evidence >= EVIDENCE_THRESHOLD => Classification::WorseCount,
-            false => Classification::Passes,
+
+        let classification = if evidence >= EVIDENCE_THRESHOLD {
+            Classification::WorseCount
+        } else if !are_too_many {
+            Classification::Passes
+        } else if context.step.phase == Phase::Shipped {
             // A shipped release needs no proof, because it only steps back.
-            true if context.step.phase == Phase::Shipped => Classification::WorseCount,
-            true if is_one_instance => Classification::Suspected,
-            true => Classification::Inconclusive,
+            Classification::WorseCount
+        } else if is_one_instance {
+            Classification::Suspected
+        } else {
+            Classification::Inconclusive
         };
         Assessment {
             metrics,
@@ -95,12 +106,16 @@ impl Comparison for Restarts {
     }
 }
 
+/// Counts the events that these restarts belong to.
 fn events(restarts: &[&Restart]) -> i32 {
-    let (mut events, mut began_ms, mut ended) = (0, 0, BTreeSet::new());
+    let mut events = 0;
+    let mut began_ms = 0;
+    let mut ended = BTreeSet::new();
     for Restart { instance, exit, .. } in restarts {
         // A second end of one instance is always a new event.
         if events == 0 || exit.at_ms.abs_diff(began_ms) > EVENT_MS || ended.contains(instance) {
-            (events, began_ms) = (events + 1, exit.at_ms);
+            events += 1;
+            began_ms = exit.at_ms;
             ended.clear();
         }
         ended.insert(instance);
@@ -114,6 +129,7 @@ fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
     let mut sorted: Vec<usize> = counts.values().copied().collect();
     sorted.sort_unstable();
     let next_worst = sorted.into_iter().nth_back(1).unwrap_or(0);
+
     let counted = restarts.iter().copied().filter(|restart| {
         let left = counts.entry(&restart.instance).or_insert(1);
         *left -= 1;
@@ -138,16 +154,19 @@ fn describe(context: &Context<'_>, canary: &[&Restart], of_control: usize) -> St
             format!("{count} times")
         }
     };
-    let instances = match Vec::from_iter(by_instance(canary).into_keys())[..] {
+    let ids: Vec<_> = by_instance(canary).into_keys().collect();
+    let instances = match ids[..] {
         [only] => format!("instance {only}"),
         ref several => format!("{} instances", several.len()),
     };
+
     let problem = context
         .instances
         .canary
         .iter()
         .find_map(|instance| instance.problem());
     let code = canary.iter().rev().find_map(|restart| restart.exit.code);
+
     format!(
         "{instances} of {} ended {} without a drain, and those of {} {}{}{}",
         context.name(),

@@ -128,41 +128,23 @@ impl Rule {
         let values = measured.values(0..self.ages)?;
         let threshold = self.threshold_of(values);
         let has_enough = measured.count() >= OBSERVATIONS_MIN;
-        let (inconclusive, worse) = match self.scope {
-            Scope::AllCalls => CHANCES,
-            Scope::Detail | Scope::Method => CHANCES_OF_DETAIL,
-        };
         let is_beyond = self.is_beyond(values);
-        let chance = is_beyond.then(|| {
-            let observations = measured.observations(threshold).into_iter();
-            sign_test::chance(&Vec::from_iter(
-                observations.map(|each| self.higher_is_worse(each)),
-            ))
-        });
-        let (mut classification, remark) = match chance {
-            None => (Classification::Passes, None),
-            Some(chance) if chance < worse && self.lasts(context, measured) => {
-                (Classification::LastingWorseMean, None)
-            }
-            Some(chance) if chance < worse => (Classification::WorseMean, None),
-            Some(chance) if chance < inconclusive => (Classification::Inconclusive, None),
-            // The sign test cannot see a fault in few intervals, however large it is.
-            Some(_) if self.scope == Scope::AllCalls && self.is_far_beyond(values) => {
-                (Classification::Inconclusive, None)
-            }
-            Some(_) if !has_enough && self.scope == Scope::AllCalls => {
-                (Classification::TooFewCalls, None)
-            }
-            Some(_) => (Classification::Passes, Some("chance can explain that")),
+
+        let (mut classification, mut remark) = if is_beyond {
+            self.classify_excess(context, measured, values)
+        } else {
+            (Classification::Passes, None)
         };
-        let mut remark = remark.map(str::to_owned);
-        if let Some((highest, reason)) = self.caveat.as_ref().filter(|(highest, _)| {
+
+        if let Some((highest, reason)) = &self.caveat {
             // Two zeros do not pass if the series may not exist at all.
             let has_no_data = values == Sides::default() && *highest == Classification::NotJudged;
-            is_beyond && classification >= *highest || has_no_data
-        }) {
-            (classification, remark) = (*highest, Some(reason.clone()));
+            if is_beyond && classification >= *highest || has_no_data {
+                classification = *highest;
+                remark = Some(reason.clone());
+            }
         }
+
         let metric = Metric {
             is_beyond,
             ..metric(&self.name, self.unit, values.map(Some), Some(threshold))
@@ -174,6 +156,44 @@ impl Rule {
             has_enough,
             remark,
         })
+    }
+
+    /// Classifies `values` that are beyond their threshold, by how well chance explains them. Also
+    /// returns a remark if they pass.
+    fn classify_excess(
+        &self,
+        context: &Context<'_>,
+        measured: &impl Measured,
+        values: Sides<f64>,
+    ) -> (Classification, Option<String>) {
+        let observations: Vec<_> = measured
+            .observations(self.threshold_of(values))
+            .into_iter()
+            .map(|each| self.higher_is_worse(each))
+            .collect();
+        let chance = sign_test::chance(&observations);
+        let (inconclusive, worse) = match self.scope {
+            Scope::AllCalls => CHANCES,
+            Scope::Detail | Scope::Method => CHANCES_OF_DETAIL,
+        };
+
+        // The sign test cannot see a fault in few intervals, however large it is.
+        let is_far_beyond = self.scope == Scope::AllCalls && self.is_far_beyond(values);
+        let classification = if chance < worse && self.lasts(context, measured) {
+            Classification::LastingWorseMean
+        } else if chance < worse {
+            Classification::WorseMean
+        } else if chance < inconclusive || is_far_beyond {
+            Classification::Inconclusive
+        } else if self.scope == Scope::AllCalls && measured.count() < OBSERVATIONS_MIN {
+            Classification::TooFewCalls
+        } else {
+            return (
+                Classification::Passes,
+                Some("chance can explain that".to_owned()),
+            );
+        };
+        (classification, None)
     }
 
     pub(super) fn is_beyond(&self, values: Sides<f64>) -> bool {
@@ -227,16 +247,11 @@ impl Series {
         for side in Side::BOTH {
             self.pending[side].merge(&interval[side], 1.0);
         }
-        if self
-            .pending
-            .canary
-            .all
-            .calls
-            .min(self.pending.control.all.calls)
-            == 0.0
-        {
+        let calls = self.pending.as_ref().map(|side| side.all.calls);
+        if calls.canary.min(calls.control) == 0.0 {
             return None;
         }
+
         let pending = std::mem::take(&mut self.pending);
         let parts = pending
             .canary
@@ -253,6 +268,7 @@ impl Series {
             all: matched(pending.as_ref().map(|side| side.all)),
             without: parts.map(without).collect(),
         };
+
         self.push(now, observation);
         self.window.back().map(|(_, observation)| observation)
     }
@@ -261,6 +277,7 @@ impl Series {
         if observation.all.canary.calls > 0.0 {
             self.window.push_back((now, observation));
         }
+
         while let Some((oldest, _)) = self.window.front()
             && self.window.len() > 2 * OBSERVATIONS_MIN
             && (now - oldest >= LONG_WINDOW || self.window.len() > LONG_WINDOW as usize)
@@ -273,16 +290,15 @@ impl Series {
     /// without the set of sticky users that speaks most against the canary.
     pub(super) fn compare(&self, context: &Context<'_>, rule: &Rule) -> Option<Compared> {
         let compared = rule.compare(context, &self.view(context, None))?;
-        let Some(kindest) = compared
-            .metric
-            .is_beyond
-            .then(|| self.kindest(context, rule))
-        else {
+        if !compared.metric.is_beyond {
             return Some(compared);
-        };
+        }
+
+        let kindest = self.kindest(context, rule);
         let Some(part) = kindest.without else {
             return Some(compared);
         };
+
         let mut rest = rule.compare(context, &kindest)?;
         if !rest.metric.is_beyond {
             rest.remark = Some(format!("these values are without {}", describe_part(part)));
@@ -292,24 +308,26 @@ impl Series {
 
     /// The view in which the canary does best.
     pub(super) fn kindest(&self, context: &Context<'_>, rule: &Rule) -> View<'_> {
-        let parts = self.window.iter().flat_map(|(_, each)| each.without.keys());
-        let views = BTreeSet::from_iter(parts).into_iter();
+        let parts: BTreeSet<&Part> = self
+            .window
+            .iter()
+            .flat_map(|(_, each)| each.without.keys())
+            .collect();
         let ratio = |view: &View<'_>| {
             let values = view
                 .values(0..u32::MAX)
                 .map(|values| rule.higher_is_worse(values));
             values.map_or(f64::INFINITY, |values| values.canary / values.control)
         };
-        views.map(|part| self.view(context, Some(*part))).fold(
-            self.view(context, None),
-            |best, view| {
-                if ratio(&view) < ratio(&best) {
-                    view
-                } else {
-                    best
-                }
-            },
-        )
+
+        let mut kindest = self.view(context, None);
+        for part in parts {
+            let view = self.view(context, Some(*part));
+            if ratio(&view) < ratio(&kindest) {
+                kindest = view;
+            }
+        }
+        kindest
     }
 
     fn view(&self, context: &Context<'_>, without: Option<Part>) -> View<'_> {
@@ -340,12 +358,12 @@ impl Observation {
             self.without.entry(*part).or_insert(self.all);
         }
         for (part, sum) in &mut self.without {
-            add(sum, other.of(Some(*part)));
+            add(sum, other.tallies_without(Some(*part)));
         }
         add(&mut self.all, other.all);
     }
 
-    fn of(&self, without: Option<Part>) -> Sides<Tally> {
+    fn tallies_without(&self, without: Option<Part>) -> Sides<Tally> {
         *without
             .and_then(|part| self.without.get(&part))
             .unwrap_or(&self.all)
@@ -357,7 +375,7 @@ impl Measured for View<'_> {
         let mut sum = Sides::<Tally>::default();
         for (at, observation) in &self.series.window {
             if ages.contains(&(self.now - at)) {
-                let Sides { canary, control } = observation.of(self.without);
+                let Sides { canary, control } = observation.tallies_without(self.without);
                 sum = Sides::new(sum.canary + canary, sum.control + control);
             }
         }
@@ -369,8 +387,10 @@ impl Measured for View<'_> {
     }
 
     fn observations(&self, _: f64) -> Vec<Sides<f64>> {
-        let window = self.series.window.iter();
-        let means = window.filter_map(|(_, each)| each.of(self.without).map(Tally::mean).both());
-        means.collect()
+        self.series
+            .window
+            .iter()
+            .filter_map(|(_, each)| each.tallies_without(self.without).map(Tally::mean).both())
+            .collect()
     }
 }

@@ -30,23 +30,35 @@ pub(super) fn open_calls(
     if context.origin == Origin::Instances {
         return Err(NO_REPORTS.to_owned());
     }
+    if interval.calls() == 0 {
+        return Ok(Vec::new());
+    }
+
     let seconds = f64::from(interval_seconds(&context.rollout.plan));
-    let mut open =
-        (interval.sides.as_ref()).map(|sample| sample.load.time_in_flight.as_secs_f64() / seconds);
+    let mut open = interval
+        .sides
+        .as_ref()
+        .map(|sample| sample.load.time_in_flight.as_secs_f64() / seconds);
+
     // A sticky user can give the canary more calls than its share.
-    let (share, calls) = (context.step.part(), context.calls.map(|calls| calls as f64));
+    let share = context.step.part();
+    let calls = context.calls.map(|calls| calls as f64);
     let scale = (share / (1.0 - share)).max(calls.canary / calls.control.max(1.0));
     // Callers sample their open calls, so a count of 0 may have missed one.
     open.control = (open.control + 1.0) * scale + context.old_streams;
+
     // A canary that may be slower also has more calls in flight.
     let slower = settings_of(&context.rollout.plan, LATENCY).threshold.ratio;
     let threshold = settings.threshold.at_least(Threshold::new(slower, 0.0));
-    let (name, subject) = ("open calls", "number of open calls");
-    let observed = Observed {
-        rule: Rule::new(name, subject, MetricUnit::Count, threshold),
+    Ok(vec![Observed {
+        rule: Rule::new(
+            "open calls",
+            "number of open calls",
+            MetricUnit::Count,
+            threshold,
+        ),
         sides: open.map(|open| Tally::new(open, 1.0).into()),
-    };
-    Ok(Vec::from_iter((interval.calls() > 0).then_some(observed)))
+    }])
 }
 
 /// The bytes of each method's responses with the status OK.
@@ -61,21 +73,20 @@ pub(super) fn size(
     {
         return Err("only the client crate and Envoy report the size of responses".to_owned());
     }
-    let methods = BTreeSet::from_iter(
-        canary
-            .methods()
-            .chain(control.methods())
-            .map(|(name, _)| name),
-    );
-    let methods = methods
-        .into_iter()
-        .filter(|method| !settings.ignores(method));
+
+    let methods: BTreeSet<_> = canary
+        .methods()
+        .chain(control.methods())
+        .map(|(name, _)| name)
+        .filter(|method| !settings.ignores(method))
+        .collect();
     // The row "other" has the methods that the table has no room for, which samples still name.
     let is_compressed = |method: &str| {
         let mut compressed = interval.newly_compressed.iter();
         compressed.any(|name| name == method || method == OTHER)
     };
-    let observed = methods.map(|method| Observed {
+
+    let observed = methods.into_iter().map(|method| Observed {
         rule: Rule {
             must_not_fall: true,
             scope: Scope::Method,

@@ -32,6 +32,7 @@ impl ControlRate {
     pub(super) fn add(&mut self, interval: Tally) -> f64 {
         let most = interval.calls * outage_rate(self.recent) + 3.0;
         let weight = (most / interval.total).min(1.0);
+
         let decay = if self.recent.calls > CALLS_MIN {
             DECAY
         } else {
@@ -46,13 +47,16 @@ impl ControlRate {
     pub(super) fn forget_outage(&mut self, interval: Tally) {
         let since = std::mem::take(&mut self.recovered) + interval;
         let intervals = std::mem::take(&mut self.recovered_intervals) + 1;
-        let (rate, limit) = (self.baseline().unwrap_or(0.0), outage_rate(since));
+
+        let rate = self.baseline().unwrap_or(0.0);
+        let limit = outage_rate(since);
         let has_ended =
             intervals >= MINUTE && clearly_exceeds(rate * since.calls, limit * since.calls);
         if has_ended {
             self.recent = since;
         } else if rate > limit {
-            (self.recovered, self.recovered_intervals) = (since, intervals);
+            self.recovered = since;
+            self.recovered_intervals = intervals;
         }
     }
 

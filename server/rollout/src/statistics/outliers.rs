@@ -37,12 +37,14 @@ impl Outliers {
         for id in ready.iter().map(|instance| instance.id()) {
             let named = faults.parts.get(&instance_part(id)).copied();
             let own = named.unwrap_or_default() + Tally::new(0.0, unnamed / ready.len() as f64);
+
             let is_new = own.total > 0.0 && self.0.len() < PARTS_MAX;
             let known = before.remove(id);
             let Some(mut window) = known.or_else(|| is_new.then(|| Window::new(LONG_WINDOW)))
             else {
                 continue;
             };
+
             if own.calls > 0.0 {
                 let others = faults.all - own;
                 window.push(Compared { own, others });
@@ -72,11 +74,13 @@ impl Outliers {
         self.standing_out().filter_map(|id| {
             let matched = self.0.get(id)?.iter().map(|Compared { own, others }| {
                 let calls = own.calls.min(others.calls);
-                let (own, others) = (own.scaled_to(calls), others.scaled_to(calls));
+                let own = own.scaled_to(calls);
+                let others = others.scaled_to(calls);
                 Compared { own, others }
             });
             let compared = sum(matched);
-            let (own, others) = (compared.own.to_rate(), compared.others.to_rate());
+            let own = compared.own.to_rate();
+            let others = compared.others.to_rate();
             own.is_clearly_above(others).then_some((id, compared))
         })
     }

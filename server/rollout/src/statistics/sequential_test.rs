@@ -80,7 +80,9 @@ impl SequentialTest {
         for wealth in self.without.values_mut().chain([&mut self.whole]) {
             for bets in [&mut wealth.by_count, &mut wealth.conditional] {
                 bets.resize(BETS.len(), 0.0);
-                bets.iter_mut().for_each(|bet| *bet += STEP_CAPITAL);
+                for bet in bets {
+                    *bet += STEP_CAPITAL;
+                }
             }
         }
     }
@@ -101,11 +103,13 @@ impl SequentialTest {
         self.control.forget_outage(control);
         let now = self.control.during(control)?;
         let rate = threshold.above(now);
+
         if canary.all.calls + control.total > 0.0 && calls.canary > 0.0 {
             for (part, _) in canary.parts.iter().filter(|(_, part)| part.total > 0.0) {
                 let whole = &self.whole;
                 self.without.entry(*part).or_insert_with(|| whole.clone());
             }
+
             let bet = |wealth: &mut Wealth, rest: Tally| {
                 let own_calls = calls.canary - (canary.all.calls - rest.calls);
                 let sides = Sides::new(
@@ -114,6 +118,7 @@ impl SequentialTest {
                 );
                 wealth.bet(rate * rest.calls, threshold.ratio, sides);
             };
+
             bet(&mut self.whole, canary.all);
             for (part, wealth) in &mut self.without {
                 let rest = canary.without(*part);
@@ -127,6 +132,7 @@ impl SequentialTest {
             }
             self.keep_worst(PARTS_MAX);
         }
+
         Some(Tolerance {
             baseline: self.control.baseline()?,
             // If the control fails most calls, no canary can be proven worse. One that fails all
@@ -148,7 +154,7 @@ impl SequentialTest {
     /// Forgets all parts but those that explain most of the evidence.
     pub(crate) fn keep_worst(&mut self, count: usize) {
         if self.without.len() > count {
-            let mut ranked = Vec::from_iter(std::mem::take(&mut self.without));
+            let mut ranked: Vec<_> = std::mem::take(&mut self.without).into_iter().collect();
             ranked.sort_by(|(_, a), (_, b)| a.evidence().total_cmp(&b.evidence()));
             self.without.extend(ranked.into_iter().take(count));
         }
@@ -164,6 +170,7 @@ impl Wealth {
             let scale = expected(ratio) / expected(times * ratio);
             (canary.total * times.ln() + (canary.total + control.total) * scale.ln()).exp()
         });
+
         let by_count = self.by_count.iter_mut().zip(by_count);
         for (wealth, factor) in by_count.chain(self.conditional.iter_mut().zip(conditional)) {
             // The bound keeps the wealth finite, so that it can fall again.

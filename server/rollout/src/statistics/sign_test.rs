@@ -7,12 +7,15 @@ use crate::sides::Sides;
 /// Takes the values of each interval, at most 1,000. Higher is worse. Returns the one-sided
 /// probability that an equal release is better so seldom. Intervals with equal values are left out.
 pub(crate) fn chance(intervals: &[Sides<f64>]) -> f64 {
-    let (mut better, mut all) = (0, 0);
+    let mut better = 0;
+    let mut all = 0;
     for Sides { canary, control } in intervals {
         better += i32::from(canary < control);
         all += i32::from(canary != control);
     }
-    let (mut term, mut sum) = (0.5_f64.powi(all), 0.0);
+
+    let mut term = 0.5_f64.powi(all);
+    let mut sum = 0.0;
     for count in 0..=better {
         sum += term;
         term *= f64::from(all - count) / f64::from(count + 1);

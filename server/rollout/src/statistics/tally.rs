@@ -156,9 +156,11 @@ impl Breakdown {
 
     /// The part that raises the mean most. `None` if no part does, and if one part has all calls.
     pub(crate) fn worst(&self) -> Option<Part> {
-        let rests = self.parts.keys();
-        let rests = rests.filter_map(|part| Some((*part, self.without(*part).mean()?)));
-        let (part, rest) = rests.min_by(|(_, a), (_, b)| a.total_cmp(b))?;
+        let (part, rest) = self
+            .parts
+            .keys()
+            .filter_map(|part| Some((*part, self.without(*part).mean()?)))
+            .min_by(|(_, a), (_, b)| a.total_cmp(b))?;
         (Some(rest) < self.all.mean()).then_some(part)
     }
 
@@ -183,7 +185,7 @@ impl Breakdown {
     /// Forgets all parts but those with the highest totals.
     pub(crate) fn keep_worst(&mut self, count: usize) {
         if self.parts.len() > count {
-            let mut ranked = Vec::from_iter(std::mem::take(&mut self.parts));
+            let mut ranked: Vec<_> = std::mem::take(&mut self.parts).into_iter().collect();
             ranked.sort_by(|(_, a), (_, b)| b.total.total_cmp(&a.total));
             self.parts.extend(ranked.into_iter().take(count));
         }
@@ -200,7 +202,9 @@ impl From<Tally> for Breakdown {
 impl<'a> Sum<&'a Breakdown> for Breakdown {
     fn sum<I: Iterator<Item = &'a Breakdown>>(all: I) -> Breakdown {
         let mut sum = Breakdown::default();
-        all.for_each(|breakdown| sum.merge(breakdown, 1.0));
+        for breakdown in all {
+            sum.merge(breakdown, 1.0);
+        }
         sum
     }
 }

@@ -166,7 +166,7 @@ impl Service<'_> {
         if 2 * case.instances > COUNTED_INSTANCES_MAX {
             // Callers then name only the instances of failed calls.
             for own in load.instances.values_mut().flat_map(BTreeMap::values_mut) {
-                *own = Load::of_status(Status::ERROR, own.errors);
+                *own = Load::from_status(Status::ERROR, own.errors);
             }
         }
         for (is_canary, open) in &self.open {
@@ -194,7 +194,7 @@ pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str
         (0..row.sums.calls).for_each(|_| of_group.latencies.count(each));
     }
     let instances = service.instances.entry(group.clone()).or_default();
-    let call = Load::of_status(row.status, row.sums.calls);
+    let call = Load::from_status(row.status, row.sums.calls);
     for sum in [
         instances.entry(instance.id().clone()).or_default(),
         of_group,

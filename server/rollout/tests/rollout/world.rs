@@ -258,7 +258,7 @@ impl World {
         };
         let (now, calls) = (
             Duration::from_millis(self.log.now_ms),
-            Calls::of(&Load {
+            Calls::from_load(&Load {
                 calls,
                 errors,
                 ..Load::default()

@@ -57,9 +57,11 @@ impl CachedResponses {
     ) -> bool {
         let records = Arc::clone(records);
         if let Some(cached) = self.services.get_mut(service) {
-            (cached.records, cached.queried) = (records, now);
+            cached.records = records;
+            cached.queried = now;
             return false;
         }
+
         let cached = Cached {
             confirmed: records.revision,
             records,
@@ -83,10 +85,12 @@ impl CachedResponses {
                 cached.confirmed = revision;
                 expired.push((service.clone(), Some(revision)));
             }
+
             let newest = newest(service);
             if cached.pending.is_none() && newest > cached.confirmed {
                 cached.pending = Some((newest, now + CACHED_FOR));
             }
+
             let is_cached = now < cached.queried + CACHED_FOR;
             if !is_cached {
                 expired.push((service.clone(), None));
@@ -109,7 +113,7 @@ mod tests {
     fn records(revision: u64) -> Arc<ServiceRecords> {
         let mut view = Catalog::with(&[("v1", 1)]).view();
         view.revision.0 = revision;
-        Arc::new(ServiceRecords::of(&view))
+        Arc::new(ServiceRecords::from_view(&view))
     }
 
     #[test]

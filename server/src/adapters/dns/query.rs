@@ -39,7 +39,7 @@ pub struct ServiceQuery {
 
 impl Query {
     /// Parses a name. Case is ignored.
-    pub fn of(name: &Name) -> Query {
+    pub fn from_name(name: &Name) -> Query {
         let mut labels = Vec::with_capacity(usize::from(name.num_labels()));
         for label in name.iter() {
             match label_text(label) {
@@ -48,17 +48,20 @@ impl Query {
                 None => labels.push(String::new()),
             }
         }
+
         if labels.pop().as_deref() != Some(ZONE) {
             return Query::OtherZone;
         }
         if labels.iter().any(String::is_empty) {
             return Query::NotFound;
         }
+
         if let [label] = labels.as_slice()
             && let Some(address) = parse_address(label)
         {
             return Query::Address(address);
         }
+
         match labels.as_slice() {
             [] => Query::Zone,
             [service, ..] if service == GRPCLB => Query::NotFound,
@@ -121,9 +124,11 @@ fn parse_address(label: &str) -> Option<IpAddr> {
 
 /// The label in lower case. `None` if it has characters that no name can have.
 fn label_text(label: &[u8]) -> Option<String> {
-    let known = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
-    let text = label.iter().all(known).then(|| label.to_ascii_lowercase());
-    text.and_then(|bytes| String::from_utf8(bytes).ok())
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+    if !label.iter().all(is_allowed) {
+        return None;
+    }
+    String::from_utf8(label.to_ascii_lowercase()).ok()
 }
 
 #[cfg(test)]
@@ -131,7 +136,7 @@ mod tests {
     use super::*;
 
     fn ask(name: &str) -> Query {
-        Query::of(&Name::from_ascii(name).expect("a name"))
+        Query::from_name(&Name::from_ascii(name).expect("a name"))
     }
 
     fn parse(name: &str) -> String {

@@ -41,18 +41,19 @@ pub enum Family {
 
 impl ServiceRecords {
     /// Reads the records from a view.
-    pub fn of(view: &ServiceView) -> ServiceRecords {
-        let coverage = Coverage::of(view);
+    pub fn from_view(view: &ServiceView) -> ServiceRecords {
+        let coverage = Coverage::new(view);
         ServiceRecords {
             revision: view.revision.0,
-            groups: coverage.groups.iter().map(Group::of).collect(),
+            groups: coverage.groups.iter().map(Group::new).collect(),
         }
     }
 
     /// Whether the service has this group. Case is ignored.
     pub fn has(&self, group: &GroupName) -> bool {
-        let mut groups = self.groups.iter();
-        groups.any(|known| known.name.eq_ignore_case(group))
+        self.groups
+            .iter()
+            .any(|known| known.name.eq_ignore_case(group))
     }
 
     /// Whether the name of a group ends with a dot and this name. Case is ignored.
@@ -70,21 +71,24 @@ impl ServiceRecords {
         family: Family,
         rng: &mut impl Rng,
     ) -> Vec<IpAddr> {
-        let weight = |group: &Group| match group.of_family(family) {
+        let weight = |group: &Group| match group.addresses(family) {
             [] => 0,
             _ => group.weight_for(only),
         };
-        // Fails when all weights are 0.
+        // The choice fails when all weights are 0.
         let Ok(group) = self.groups.choose_weighted(rng, weight) else {
             return Vec::new();
         };
-        let addresses = group.of_family(family);
-        let first = addresses.choose_weighted(rng, |(_, capacity)| *capacity);
-        let first = first.map(|(address, _)| *address).ok();
+
+        let addresses = group.addresses(family);
+        let first = addresses
+            .choose_weighted(rng, |(_, capacity)| *capacity)
+            .map(|(address, _)| *address)
+            .ok();
         let others = addresses
             .sample(rng, ADDRESSES_MAX)
-            .map(|candidate| candidate.0);
-        let others = others.filter(|address| Some(*address) != first);
+            .map(|(address, _)| *address)
+            .filter(|address| Some(*address) != first);
         first
             .into_iter()
             .chain(others)
@@ -94,24 +98,31 @@ impl ServiceRecords {
 
     /// The SRV records of the group `only`, or of all groups with weight.
     pub fn targets(&self, only: Option<&GroupName>, recipient: Recipient) -> Selection {
-        let groups = self.groups.iter();
-        let groups = groups.map(|group| (group.weight_for(only), group.candidates.as_slice()));
+        let groups = self
+            .groups
+            .iter()
+            .map(|group| (group.weight_for(only), group.candidates.as_slice()));
         srv::select(groups, recipient)
     }
 }
 
 impl Group {
-    fn of(covered: &CoveredGroup<'_>) -> Group {
+    fn new(covered: &CoveredGroup<'_>) -> Group {
+        let candidates: Vec<_> = covered
+            .members
+            .iter()
+            .filter_map(|member| Candidate::from_instance(member))
+            .collect();
+
         let mut v4: BTreeMap<IpAddr, u64> = BTreeMap::new();
         let mut v6: BTreeMap<IpAddr, u64> = BTreeMap::new();
-        let members = covered.members.iter();
-        let candidates: Vec<_> = members.filter_map(|member| Candidate::of(member)).collect();
         for candidate in &candidates {
             if let Some(address) = candidate.target.address {
                 let family = if address.is_ipv4() { &mut v4 } else { &mut v6 };
                 *family.entry(address).or_default() += candidate.capacity;
             }
         }
+
         Group {
             name: covered.name.clone(),
             weight: u64::from(covered.weight),
@@ -121,7 +132,7 @@ impl Group {
         }
     }
 
-    fn of_family(&self, family: Family) -> &[(IpAddr, u64)] {
+    fn addresses(&self, family: Family) -> &[(IpAddr, u64)] {
         match family {
             Family::V4 => &self.v4,
             Family::V6 => &self.v6,

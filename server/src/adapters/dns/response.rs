@@ -70,12 +70,12 @@ impl Zone {
         rng: &mut impl Rng,
     ) -> Response {
         let respond = |data: Vec<RData>| self.respond(name, data);
-        match Query::of(name) {
+        match Query::from_name(name) {
             Query::OtherZone => Response {
                 code: ResponseCode::Refused,
                 ..Response::default()
             },
-            Query::NotFound => self.nothing(ResponseCode::NXDomain),
+            Query::NotFound => self.negative(ResponseCode::NXDomain),
             // Minimal answer to ANY (RFC 8482).
             Query::Zone if wanted == RecordType::ANY => respond(vec![self.soa()]),
             Query::Zone => respond(match wanted {
@@ -89,7 +89,7 @@ impl Zone {
                     self.targets(name, found.records.targets(found.group.as_ref(), recipient))
                 }
                 Ok(found) => self.service(name, wanted, &lookup, &found, rng),
-                Err(code) => self.nothing(code),
+                Err(code) => self.negative(code),
             },
         }
     }
@@ -110,11 +110,13 @@ impl Zone {
                 let refusal = HINFO::new("RFC8482".to_owned(), String::new());
                 return self.respond(name, vec![RData::HINFO(refusal)]);
             }
-            _ => return self.nothing(ResponseCode::NoError),
+            _ => return self.negative(ResponseCode::NoError),
         };
+
         if lookup.has_protocol {
-            return self.nothing(ResponseCode::NoError);
+            return self.negative(ResponseCode::NoError);
         }
+
         let addresses = found.records.addresses(group, family, rng);
         self.respond(name, addresses.into_iter().map(RData::from).collect())
     }
@@ -128,6 +130,7 @@ impl Zone {
         let mut additionals: Vec<Record> = glue.collect();
         // Hosts with several ports are adjacent.
         additionals.dedup();
+
         let srv = |(target, weight): (Target, u16)| {
             RData::SRV(SRV::new(0, weight, target.port, target.host))
         };
@@ -141,7 +144,7 @@ impl Zone {
     /// A response with records for `name`, or an empty one.
     fn respond(&self, name: &Name, data: Vec<RData>) -> Response {
         if data.is_empty() {
-            return self.nothing(ResponseCode::NoError);
+            return self.negative(ResponseCode::NoError);
         }
         let record = |data| Record::from_rdata(name.clone(), TTL, data);
         Response {
@@ -150,7 +153,7 @@ impl Zone {
         }
     }
 
-    fn nothing(&self, code: ResponseCode) -> Response {
+    fn negative(&self, code: ResponseCode) -> Response {
         Response {
             code,
             authorities: vec![Record::from_rdata(zone(), TTL, self.soa())],
@@ -182,11 +185,13 @@ fn find_service(
     let records = find(&service).ok_or(ResponseCode::NXDomain)?;
     match group {
         // `2.catalog` has no records, but `v1.2.catalog` below it exists.
-        Some(group) if !records.has(&group) => Err(if records.has_below(&group) {
-            ResponseCode::NoError
-        } else {
-            ResponseCode::NXDomain
-        }),
+        Some(group) if !records.has(&group) => {
+            if records.has_below(&group) {
+                Err(ResponseCode::NoError)
+            } else {
+                Err(ResponseCode::NXDomain)
+            }
+        }
         group => Ok(Match { records, group }),
     }
 }
@@ -203,8 +208,8 @@ fn address_data(address: Option<IpAddr>, wanted: RecordType) -> Vec<RData> {
         RecordType::AAAA => address.is_ipv6(),
         wanted => wanted == RecordType::ANY,
     };
-    let address = address.map(|address| address.to_canonical());
     address
+        .map(|address| address.to_canonical())
         .filter(is_wanted)
         .map(RData::from)
         .into_iter()

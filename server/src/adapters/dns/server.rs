@@ -81,11 +81,13 @@ impl DnsServer {
             resolvers: Mutex::default(),
             building: Mutex::default(),
         });
+
         let answer = |size_max: SizeMax| {
             let handler = Arc::clone(&handler);
             move |query: &[u8], from| handler.answer(query, from, size_max)
         };
         let datagram: SizeMax = |request| request.max_payload().min(DATAGRAM_BYTES_MAX);
+
         info!(address = %self.address, "serving DNS");
         // Open queries need no answer: resolvers ask another replica.
         tokio::select! {
@@ -125,6 +127,7 @@ impl Handler {
         if !resolvers.cached.responded(self.now(), service, &latest) {
             return Some(latest);
         }
+
         let callers = &self.parts.callers.connected;
         let connection = *resolvers.connection.get_or_insert_with(|| {
             let id = self.parts.cluster.id;
@@ -133,6 +136,7 @@ impl Handler {
         });
         callers.subscribe(connection, service.clone());
         drop(resolvers);
+
         // A change made before the subscription did not wait for this response, so the response
         // must contain it.
         let latest = self.latest(service)?;
@@ -145,18 +149,24 @@ impl Handler {
     fn latest(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
         let published = self.parts.callers.views.latest(service);
         let view = &published.present()?.view;
+
         let known = || {
             let last = self.resolvers().cached.latest(service);
             last.filter(|last| last.revision == view.revision.0)
         };
-        known().or_else(|| {
-            let _building = self.building.lock();
-            known().or_else(|| {
-                let records = Arc::new(ServiceRecords::of(view));
-                self.resolvers().cached.update(service, &records);
-                Some(records)
-            })
-        })
+        if let Some(records) = known() {
+            return Some(records);
+        }
+
+        // Another thread may have built the records while this one waited for the lock.
+        let _building = self.building.lock();
+        if let Some(records) = known() {
+            return Some(records);
+        }
+
+        let records = Arc::new(ServiceRecords::from_view(view));
+        self.resolvers().cached.update(service, &records);
+        Some(records)
     }
 
     async fn expire_responses(&self) {
@@ -170,11 +180,13 @@ impl Handler {
 
     /// Sends the acks of resolvers whose older responses have expired.
     fn confirm_expired(&self) {
-        let (views, callers) = (&self.parts.callers.views, &self.parts.callers.connected);
+        let views = &self.parts.callers.views;
+        let callers = &self.parts.callers.connected;
         let mut resolvers = self.resolvers();
         let Some(connection) = resolvers.connection else {
             return;
         };
+
         let newest = |service: &ServiceName| match views.latest(service).present() {
             Some(published) => published.view.revision.0,
             None => views.revision(),
@@ -185,6 +197,7 @@ impl Handler {
                 None => callers.unsubscribe(connection, &service),
             }
         }
+
         if resolvers.cached.is_empty() {
             callers.disconnect(connection);
             resolvers.connection = None;
@@ -204,6 +217,7 @@ impl Handler {
             code,
             ..Response::default()
         };
+
         if request.version() > 0 {
             return refused(ResponseCode::BADVERS);
         }
@@ -217,20 +231,25 @@ impl Handler {
         if query.query_class() != DNSClass::IN || is_transfer {
             return refused(ResponseCode::Refused);
         }
+
         // After SERVFAIL, resolvers ask another replica.
-        if (self.parts.cluster.require_serving())
-            .and_then(|()| self.parts.cluster.require_settled())
-            .is_err()
-        {
+        let cluster = &self.parts.cluster;
+        if cluster.require_serving().is_err() || cluster.require_settled().is_err() {
             return refused(ResponseCode::ServFail);
         }
+
         let zone = Zone {
             address: self.address,
             revision: self.parts.callers.views.revision(),
         };
-        let (name, wanted) = (query.name(), query.query_type());
         let find = |service: &ServiceName| self.find(service);
-        zone.answer(name, wanted, recipient, find, &mut rand::rng())
+        zone.answer(
+            query.name(),
+            query.query_type(),
+            recipient,
+            find,
+            &mut rand::rng(),
+        )
     }
 
     /// The encoded response to a query. `None` for other messages: two servers would respond to
@@ -240,12 +259,17 @@ impl Handler {
         if asked.message_type != MessageType::Query {
             return None;
         }
+
         // A query that cannot be decoded counts as one without a question.
-        let request = (query.len() <= DNS_QUERY_BYTES_MAX)
-            .then(|| Message::from_vec(query).ok())
-            .flatten()
-            .unwrap_or_else(|| Message::new(asked.id, asked.message_type, asked.op_code));
+        let decoded = if query.len() <= DNS_QUERY_BYTES_MAX {
+            Message::from_vec(query).ok()
+        } else {
+            None
+        };
+        let request =
+            decoded.unwrap_or_else(|| Message::new(asked.id, asked.message_type, asked.op_code));
         let size_max = size_max(&request);
+
         let mut message = Message::response(asked.id, asked.op_code);
         message.metadata = Metadata::response_from_request(&asked);
         message.add_queries(request.queries.first().cloned());
@@ -266,6 +290,7 @@ impl Handler {
             .dns_responses
             .get_or_create(&outcome)
             .inc();
+
         message.metadata.response_code = response.code;
         message.metadata.truncation = response.is_truncated;
         message.metadata.authoritative = matches!(
@@ -275,6 +300,7 @@ impl Handler {
         message.answers = response.answers;
         message.authorities = response.authorities;
         message.additionals = response.additionals;
+
         // The encoder leaves out the additional records that do not fit.
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);

@@ -81,9 +81,10 @@ pub(super) fn select<'a>(
             count: 0,
         })
         .collect();
-    let all = || groups.iter().flat_map(|group| group.candidates);
-    let largest = all().map(|candidate| candidate.record_bytes).max();
-    let wanted = all().count().min(TARGETS_MAX);
+
+    let candidates = || groups.iter().flat_map(|group| group.candidates);
+    let largest = candidates().map(|candidate| candidate.record_bytes).max();
+    let wanted = candidates().count().min(TARGETS_MAX);
     let count = wanted.min(recipient.room / largest.unwrap_or(RECORD_BYTES));
     allot(&mut groups, count);
 
@@ -91,8 +92,10 @@ pub(super) fn select<'a>(
         IpAddr::V4(address) => xxh3_64(&address.octets()),
         IpAddr::V6(address) => xxh3_64(&address.octets()),
     };
-    let chosen = groups.iter().filter(|group| group.count > 0);
-    let chosen: Vec<_> = chosen
+
+    let chosen: Vec<_> = groups
+        .iter()
+        .filter(|group| group.count > 0)
         .map(|group| (group.weight as f64, group.choose(client)))
         .collect();
     Selection {
@@ -109,8 +112,9 @@ fn allot(groups: &mut [Allotment<'_>], count: usize) {
         (load.unwrap_or(u64::MAX), group.weight)
     };
     for _ in 0..count {
-        let open = groups.iter_mut();
-        let open = open.filter(|group| group.count < group.candidates.len());
+        let open = groups
+            .iter_mut()
+            .filter(|group| group.count < group.candidates.len());
         if let Some(group) = open.max_by_key(|group| priority(group)) {
             group.count += 1;
         }
@@ -131,7 +135,8 @@ fn weigh(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
 
     let mut weights: BTreeMap<&Target, u64> = BTreeMap::new();
     for (weight, chosen) in groups {
-        let (weight, total) = ((weight * scale).round() as u64, capacity(chosen));
+        let weight = (weight * scale).round() as u64;
+        let total = capacity(chosen);
         // Rounds the cumulative weight, so that the parts add up.
         let up_to = |capacity: u64| {
             let rounded = (capacity * weight / total).next_multiple_of(WEIGHT_STEP);
@@ -144,8 +149,10 @@ fn weigh(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
             before += candidate.capacity;
         }
     }
-    let weights = weights.into_iter().filter(|(_, weight)| *weight > 0);
+
     weights
+        .into_iter()
+        .filter(|(_, weight)| *weight > 0)
         .map(|(target, weight)| (target.clone(), u16::try_from(weight).unwrap_or(u16::MAX)))
         .collect()
 }
@@ -161,23 +168,28 @@ impl<'a> Allotment<'a> {
         let rank = |candidate: &Candidate| {
             xxh3_64_with_seed(&candidate.address_hash.to_le_bytes(), client)
         };
-        let ranked = self.candidates.iter();
-        let mut ranked: Vec<_> = ranked.map(|one| (rank(one), one)).collect();
+        let mut ranked: Vec<_> = self
+            .candidates
+            .iter()
+            .map(|candidate| (rank(candidate), candidate))
+            .collect();
+
         if self.count < ranked.len() {
             ranked.select_nth_unstable_by_key(self.count, |(rank, _)| *rank);
             ranked.truncate(self.count);
         }
         ranked.sort_unstable_by_key(|(rank, _)| *rank);
-        ranked.into_iter().map(|(_, one)| one).collect()
+        ranked.into_iter().map(|(_, candidate)| candidate).collect()
     }
 }
 
 impl Candidate {
     /// `None` if the host name is not valid in DNS.
-    pub(super) fn of(instance: &Instance) -> Option<Candidate> {
-        let target = Target::of(instance)?;
+    pub(super) fn from_instance(instance: &Instance) -> Option<Candidate> {
+        let target = Target::from_instance(instance)?;
         // Targets are not compressed (RFC 2782).
         let labels: usize = target.host.iter().map(|label| 1 + label.len()).sum();
+
         Some(Candidate {
             target,
             capacity: u64::from(instance.capacity()),
@@ -189,7 +201,7 @@ impl Candidate {
 
 impl Target {
     /// `None` if the host name is not valid in DNS.
-    fn of(instance: &Instance) -> Option<Target> {
+    fn from_instance(instance: &Instance) -> Option<Target> {
         if let Some(numeric) = instance.address().numeric() {
             let host = format!("{}.{ZONE}.", address_label(numeric.ip()));
             return Some(Target {
@@ -198,6 +210,7 @@ impl Target {
                 address: Some(numeric.ip()),
             });
         }
+
         let address = instance.address().to_string();
         let (host, port) = address.rsplit_once(':')?;
         Some(Target {

@@ -34,14 +34,16 @@ pub(super) async fn serve(
     let mut connections = JoinSet::new();
     let pool = EvictionPool::new(DNS_CONNECTIONS_MAX);
     loop {
-        // It waits before it tries again when there are no file descriptors.
+        // This waits before it tries again when there are no file descriptors.
         let (socket, from) = Listener::accept(&mut listener).await;
         while connections.try_join_next().is_some() {}
         let Some(mut permit) = pool.acquire(Owner::Host(from.ip())).await else {
             refusals.count_close(Close::Limit);
             continue;
         };
-        let (answer, refusals) = (answer.clone(), refusals.clone());
+
+        let answer = answer.clone();
+        let refusals = refusals.clone();
         let answered = async move {
             let socket = AsyncIoTokioAsStd(socket);
             let (queries, mut responses) =
@@ -56,6 +58,7 @@ pub(super) async fn serve(
                 }
             }
         };
+
         connections.spawn(async move {
             tokio::select! {
                 () = answered => {}

@@ -30,7 +30,7 @@ const IGNORES_HASHES: &str = "it asks only for deltas, which need cookies. Let i
 #[derive(Debug)]
 pub(super) struct Acks {
     kind: CallerKind,
-    /// By [`Audience`].
+    /// The callers of each list, indexed by [`Audience`].
     lists: Mutex<[EurekaCallers; 2]>,
 }
 
@@ -90,7 +90,8 @@ impl Acks {
         }
     }
 
-    /// Lets time pass. `revision` is the newest one.
+    /// Forgets callers that have stopped polling, and updates the counts. `revision` is the newest
+    /// one.
     pub(super) fn expire(&self, connected: &ConnectedCallers, now: Duration, revision: u64) {
         let mut lists = self.lists.lock();
         lists[Audience::PlainText as usize].limit_delay(now, revision);
@@ -109,10 +110,11 @@ impl Acks {
         lists: &[EurekaCallers],
         service: &ServiceName,
     ) {
-        let listing = lists
+        let count = lists
             .iter()
-            .filter(|callers| callers.services.contains(service));
-        let count = listing.map(|callers| callers.count() as u32).sum();
+            .filter(|callers| callers.services.contains(service))
+            .map(|callers| callers.count() as u32)
+            .sum();
         connected.set_polling_count(service, &self.kind, count);
     }
 }
@@ -127,12 +129,8 @@ impl PollingCallers for Acks {
     }
 
     fn for_each(&self, service: &ServiceName, visit: &mut dyn FnMut(PolledAck<'_>)) {
-        for ack in self
-            .lists
-            .lock()
-            .iter()
-            .flat_map(|callers| callers.of(service))
-        {
+        let lists = self.lists.lock();
+        for ack in lists.iter().flat_map(|callers| callers.acks(service)) {
             visit(PolledAck {
                 number: ack.number,
                 name: ack.name,

@@ -36,7 +36,7 @@ use super::mapping;
 use super::settings::{ServicePattern, any_matches};
 use crate::api::Parts;
 use crate::long_work;
-use crate::monitor::alarms::of_replica;
+use crate::monitor::alarms::replica_alarm;
 
 /// The metadata of forwarded registrations. They are not imported.
 const FORWARDED_KEY: &str = "trimtab.forwarded";
@@ -47,12 +47,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// After a restart, Eureka has its instances again within three of their keepalives.
 const REFILLS_WITHIN: Duration = Duration::from_secs(90);
 
-/// About 60,000 instances.
+/// A list of this size has about 60,000 instances.
 const LIST_BYTES_MAX: usize = 64 << 20;
 
 const QUEUE_MAX: usize = 4_096;
 
-/// Each takes one of the files that the replica keeps for itself.
+/// Each request takes one of the files that the replica keeps for itself.
 const REQUESTS_MAX: usize = 8;
 
 /// Spring Security refuses a path with an escaped dot.
@@ -87,11 +87,17 @@ pub(super) struct Bridge {
     write_error: ArcSwapOption<String>,
 }
 
+/// The last list of the old Eureka that was used.
+struct UsedList {
+    instances: usize,
+    at: Instant,
+}
+
 /// The old Eureka.
 #[derive(Debug)]
 pub(super) struct Upstream {
     client: Client<HttpsConnector<HttpConnector>, String>,
-    /// Without user and password.
+    /// The URL without its user and password.
     url: String,
     authorization: Option<String>,
 }
@@ -114,6 +120,7 @@ impl Bridge {
             up: ArcSwap::default(),
             write_error: ArcSwapOption::empty(),
         });
+
         (Arc::clone(&bridge), async move {
             let writer = Arc::clone(&bridge);
             let writes = ReceiverStream::new(queued)
@@ -148,9 +155,11 @@ impl Bridge {
 
     /// Sends the current state of an instance, so the order of the queue does not matter.
     async fn write(&self, kind: Forward, key: Key) -> Result<(), BoxError> {
-        let (service, id) = (&key.0, mapping::instance_id(&key.1)?);
+        let (service, original_id) = &key;
+        let id = mapping::instance_id(original_id)?;
         let app = service.as_str().to_ascii_uppercase();
-        let path = format!("{app}/{}", utf8_percent_encode(&key.1, ESCAPED));
+        let path = format!("{app}/{}", utf8_percent_encode(original_id, ESCAPED));
+
         let found = self
             .parts
             .cluster
@@ -159,27 +168,27 @@ impl Bridge {
             .service(service)
             .and_then(|found| found.instance(&id).cloned());
         let Some(mut instance) = found.map(|found| mapping::to_info(service, &found)) else {
-            return self
-                .upstream
+            self.upstream
                 .send(Method::DELETE, &path, String::new())
-                .await
-                .map(drop);
+                .await?;
+            return Ok(());
         };
+
         let is_up = instance.status == InstanceStatus::Up;
         if kind == Forward::Keepalive && is_up == self.up.load().contains(&key) {
             let path = format!(
                 "{path}?lastDirtyTimestamp={}",
                 instance.last_dirty_timestamp
             );
-            if self
+            let response = self
                 .upstream
                 .send(Method::PUT, &path, String::new())
-                .await?
-                .is_some()
-            {
+                .await?;
+            if response.is_some() {
                 return Ok(());
             }
         }
+
         // Eureka ignores a registration that changes UP to OUT_OF_SERVICE, or back.
         instance.status = if is_up {
             InstanceStatus::Up
@@ -189,22 +198,26 @@ impl Bridge {
         instance
             .metadata
             .insert(FORWARDED_KEY.to_owned(), true.to_string());
+
         let body = serde_json::to_string(&Envelope { instance })?;
         self.upstream.send(Method::POST, &app, body).await.map(drop)
     }
 
     async fn keep_polling(&self) {
-        let mut complete = (0, Instant::now());
+        let mut last_used = UsedList {
+            instances: 0,
+            at: Instant::now(),
+        };
         loop {
             let write_error = self.write_error.swap(None).map(|error| error.to_string());
-            let error = self
-                .poll(&mut complete)
-                .await
-                .err()
-                .map(|error| error.to_string())
-                .or(write_error);
+            let error = match self.poll(&mut last_used).await {
+                Ok(()) => write_error,
+                Err(error) => Some(error.to_string()),
+            };
             let error = error.map(|error| format!("{}: {error}", self.upstream.url));
+
             let alarm = error.as_deref().map(|error| self.alarm(error));
+
             let before = std::mem::replace(
                 &mut self.parts.instances.imported.lock().alarm,
                 alarm.clone(),
@@ -212,6 +225,7 @@ impl Bridge {
             if alarm.is_some() && alarm != before {
                 warn!(error, "the bridge to the old Eureka fails");
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -222,26 +236,38 @@ impl Bridge {
         Alarm {
             advice: "Repair it, or remove --eureka-bridge if all applications have moved"
                 .to_owned(),
-            ..of_replica(id, AlarmKind::EurekaBridgeFails, message)
+            ..replica_alarm(id, AlarmKind::EurekaBridgeFails, message)
         }
     }
 
-    /// `complete` has the size and the time of the last list that was used.
-    async fn poll(&self, complete: &mut (usize, Instant)) -> Result<(), BoxError> {
+    /// Reads the list of the old Eureka, and imports it unless it seems incomplete.
+    async fn poll(&self, last_used: &mut UsedList) -> Result<(), BoxError> {
         let body = self.upstream.send(Method::GET, "", String::new()).await?;
         let body = body.ok_or("it answers with 404. The URL usually ends with /eureka")?;
-        let (mut imported, mut up) = (Imported::new(), HashSet::new());
-        let all = long_work::run(true, || parse_list(&body))?;
-        if all.len() * 2 < complete.0 && complete.1.elapsed() < REFILLS_WITHIN {
-            return Err(format!(
+        let listed = long_work::run(true, || parse_list(&body))?;
+
+        if listed.len() * 2 < last_used.instances && last_used.at.elapsed() < REFILLS_WITHIN {
+            let message = format!(
                 "it lists {} instances, and had {}. It may have restarted",
-                all.len(),
-                complete.0
-            )
-            .into());
+                listed.len(),
+                last_used.instances
+            );
+            return Err(message.into());
         }
-        *complete = (all.len(), Instant::now());
-        for mut info in all {
+        *last_used = UsedList {
+            instances: listed.len(),
+            at: Instant::now(),
+        };
+
+        self.import_list(listed);
+        Ok(())
+    }
+
+    /// Stores the instances to import, and which of the forwarded ones are UP.
+    fn import_list(&self, listed: Vec<InstanceInfo>) {
+        let mut imported = Imported::new();
+        let mut up = HashSet::new();
+        for mut info in listed {
             let (Ok(service), InstanceStatus::Up) = (mapping::service(&info.app), info.status)
             else {
                 continue;
@@ -256,16 +282,18 @@ impl Bridge {
                 imported.entry(service).or_default().push(Arc::new(info));
             }
         }
-        imported
-            .values_mut()
-            .for_each(|instances| instances.sort_by(|a, b| a.id().cmp(b.id())));
+
+        for instances in imported.values_mut() {
+            instances.sort_by(|a, b| a.id().cmp(b.id()));
+        }
+
         self.parts.instances.imported.lock().warnings = imported
             .iter()
             .map(|(service, instances)| (service.clone(), unmoved(service, instances.len())))
             .collect();
+
         self.imported.store(Some(Arc::new(imported)));
         self.up.store(Arc::new(up));
-        Ok(())
     }
 }
 
@@ -283,6 +311,7 @@ fn parse_list(body: &[u8]) -> serde_json::Result<Vec<InstanceInfo>> {
     struct Application<T> {
         instance: Vec<T>,
     }
+
     let root: Root<&RawValue> = serde_json::from_slice(body)?;
     let instances = root
         .applications
@@ -298,10 +327,8 @@ impl Upstream {
     /// # Errors
     /// The URL needs TLS, and the system has no CAs.
     pub(super) fn new(url: &Uri) -> io::Result<Upstream> {
-        let (scheme, builder) = (
-            url.scheme_str().unwrap_or_default(),
-            HttpsConnectorBuilder::new(),
-        );
+        let scheme = url.scheme_str().unwrap_or_default();
+        let builder = HttpsConnectorBuilder::new();
         let builder = if scheme == "https" {
             builder.with_provider_and_native_roots(default_provider())?
         } else {
@@ -314,20 +341,22 @@ impl Upstream {
                     .with_no_client_auth(),
             )
         };
+
         let authority = url.authority().map_or("", |authority| authority.as_str());
-        let (user, host) = authority
-            .rsplit_once('@')
-            .map_or((None, authority), |(user, host)| (Some(user), host));
+        let (user, host) = match authority.rsplit_once('@') {
+            Some((user, host)) => (Some(user), host),
+            None => (None, authority),
+        };
+        let authorization = user.map(|user| {
+            let credentials: Vec<u8> = percent_decode_str(user).collect();
+            format!("Basic {}", BASE64_STANDARD.encode(credentials))
+        });
+
         Ok(Upstream {
             client: Client::builder(TokioExecutor::new())
                 .build(builder.https_or_http().enable_http1().build()),
             url: format!("{scheme}://{host}{}", url.path().trim_end_matches('/')),
-            authorization: user.map(|user| {
-                format!(
-                    "Basic {}",
-                    BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(user)))
-                )
-            }),
+            authorization,
         })
     }
 
@@ -347,10 +376,12 @@ impl Upstream {
         if let Some(value) = &self.authorization {
             request = request.header(AUTHORIZATION, value);
         }
+
         let (head, body) = timeout(TIMEOUT, self.client.request(request.body(body)?))
             .await??
             .into_parts();
         let body = timeout(TIMEOUT, to_bytes(Body::new(body), LIST_BYTES_MAX)).await??;
+
         match head.status {
             StatusCode::NOT_FOUND => Ok(None),
             status if !status.is_success() => {

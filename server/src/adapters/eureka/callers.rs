@@ -48,7 +48,7 @@ pub(super) struct EurekaCallers {
     pub(super) services: BTreeSet<ServiceName>,
     callers: HashMap<CallerId, Caller>,
     cookieless: Cookieless,
-    /// The revisions of the last [`DELAY_MAX`], with their times.
+    /// The revisions of the last [`DELAY_MAX`], each with the time at which it becomes overdue.
     recent: VecDeque<(Duration, u64)>,
     /// The revision before those. It counts as confirmed by all.
     overdue: u64,
@@ -72,6 +72,7 @@ impl EurekaCallers {
         if fetch.may_leave_no_list() && !self.cookieless.contains(&id.name) {
             return;
         }
+
         let is_full = self.callers.len() + self.cookieless.requests() >= RECORDS_MAX;
         if is_full && !self.callers.contains_key(&id) {
             id = CallerId {
@@ -82,11 +83,13 @@ impl EurekaCallers {
         } else if !fetch.has_cookie {
             return self.cookieless.record(now, id, fetch);
         }
+
         if !self.callers.contains_key(&id)
             && let Some((at, first)) = self.cookieless.take(now, &id)
         {
             self.callers.insert(id.clone(), Caller::new(at, first));
         }
+
         self.callers
             .entry(id)
             .and_modify(|caller| caller.record(now, fetch))
@@ -105,6 +108,7 @@ impl EurekaCallers {
             let [before, last] = caller.intervals;
             now < caller.fetched_at + 2 * before.max(last) + CACHED_FOR
         });
+
         self.cookieless.expire(now);
         self.overdue = self.overdue.max(take_due(&mut self.recent, now));
     }
@@ -119,7 +123,7 @@ impl EurekaCallers {
     }
 
     /// The callers of a service, and their acks.
-    pub(super) fn of(&self, service: &ServiceName) -> impl Iterator<Item = Ack<'_>> {
+    pub(super) fn acks(&self, service: &ServiceName) -> impl Iterator<Item = Ack<'_>> {
         let with_cookie = self.callers.iter().map(|(id, caller)| Ack {
             number: id.number,
             name: &id.name,
@@ -128,8 +132,8 @@ impl EurekaCallers {
             ignores_hashes: false,
         });
         let is_listed = self.services.contains(service);
-        let all = is_listed.then_some(with_cookie.chain(self.cookieless.acks()));
-        all.into_iter().flatten().map(|ack| Ack {
+        let acks = is_listed.then_some(with_cookie.chain(self.cookieless.acks()));
+        acks.into_iter().flatten().map(|ack| Ack {
             revision: ack.revision.max(self.overdue),
             ..ack
         })
@@ -139,7 +143,7 @@ impl EurekaCallers {
 impl Caller {
     /// A client that had no list before has no older one in its cache, so it confirms at once.
     fn new(now: Duration, fetch: Fetch) -> Caller {
-        let first_list = fetch.sent.filter(|_| !fetch.has_list());
+        let first_list = if fetch.has_list() { None } else { fetch.sent };
         Caller {
             confirmed: first_list.map_or(0, |sent| sent.revision),
             pending: VecDeque::new(),
@@ -166,7 +170,9 @@ impl Caller {
                     .push_back((cached_until.max(now + REPAIRS_WITHIN), sent.revision));
             }
         }
-        (self.last, self.fetched_at) = (fetch, now);
+
+        self.last = fetch;
+        self.fetched_at = now;
     }
 }
 
@@ -219,7 +225,7 @@ mod tests {
         fn ack(&mut self, second: u64) -> Option<u64> {
             self.0.expire(Duration::from_secs(second));
             self.0
-                .of(&"catalog".parse().unwrap())
+                .acks(&"catalog".parse().unwrap())
                 .map(|ack| ack.revision)
                 .next()
         }
@@ -302,7 +308,7 @@ mod tests {
             client.fetch(second + 1, false, None, 2);
         }
         assert_eq!(client.ack(99), Some(0));
-        assert!((client.0.of(&"catalog".parse().unwrap())).all(|ack| ack.ignores_hashes));
+        assert!((client.0.acks(&"catalog".parse().unwrap())).all(|ack| ack.ignores_hashes));
     }
 
     #[test]

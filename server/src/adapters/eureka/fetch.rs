@@ -75,9 +75,17 @@ struct State {
     list: List,
     revision: Revision,
     imported: Arc<Imported>,
-    /// The responses of this version, by the number of changes, by format and by compression.
-    /// `None`: the full list.
-    encoded: HashMap<(Option<usize>, Format, bool), Bytes>,
+    /// The encoded responses of this version.
+    encoded: HashMap<Encoding, Bytes>,
+}
+
+/// What an encoded response depends on, besides the version of the list.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+struct Encoding {
+    /// The number of changes in a delta. `None`: the full list.
+    changes: Option<usize>,
+    format: Format,
+    uses_gzip: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -120,20 +128,27 @@ impl Feed {
         request: &http::request::Parts,
         wanted: &Wanted,
     ) -> Response {
-        // Read before the lock, so that the requests that wait for it share one update.
+        // The index is read before the lock, so that the requests that wait for it share one
+        // update.
         let newest = self.parts.cluster.raft.registry().applied().index;
         let mut state = self.state.lock().await;
         self.update(&mut state, newest);
 
-        let (headers, program) = (&request.headers, program(&request.headers));
-        let (format, name) = (Format::accepted(headers), caller_name(client, &program));
+        let headers = &request.headers;
+        let program = program(headers);
+        let format = Format::accepted(headers);
+        let name = caller_name(client, &program);
         let scope = match wanted {
             Wanted::All => Scope::All,
             Wanted::Delta => Scope::Delta,
             Wanted::Application(_) | Wanted::Vip(_) => Scope::OneService,
         };
         let uses_cookie = format == Format::Json && scope != Scope::OneService;
-        let returned = Cookie::of(headers).filter(|_| uses_cookie);
+        let returned = if uses_cookie {
+            Cookie::from_headers(headers)
+        } else {
+            None
+        };
         let mut fetch = Fetch {
             host: client.address.ip().to_canonical(),
             scope,
@@ -148,20 +163,24 @@ impl Feed {
         let accepts_gzip = headers
             .get(ACCEPT_ENCODING)
             .is_some_and(|value| value.to_str().is_ok_and(|value| value.contains("gzip")));
+
         let is_new = uses_cookie && !fetch.has_list() && program == SPRING_CLIENT;
         let is_empty = !state.list.has_eureka_instances();
         let response = self
             .check(&fetch, &name, is_new, is_empty)
             .and_then(|()| state.respond(&mut fetch, wanted, format, accepts_gzip));
         fetch.is_refused = response.is_err();
+
         let mut cookie = returned.unwrap_or_else(|| Cookie {
             caller: rand::random(),
             list: 0,
             sequence: 0,
         });
         if let Some(sent) = fetch.sent {
-            (cookie.list, cookie.sequence) = (state.list.id, sent.sequence);
+            cookie.list = state.list.id;
+            cookie.sequence = sent.sequence;
         }
+
         let id = CallerId {
             number: cookie.caller,
             name,
@@ -172,13 +191,16 @@ impl Feed {
             id,
             fetch,
         );
+
         let cookie = format!(
             "{COOKIE_PREFIX}{:x}.{:x}.{:x}; Path=/",
             cookie.caller, cookie.list, cookie.sequence
         );
         // With a cookie, a client without a list would look like a running caller from now on.
+        let sets_cookie = uses_cookie && !fetch.may_leave_no_list();
+        let set_cookie = sets_cookie.then_some([(SET_COOKIE, cookie)]);
         (
-            (uses_cookie && !fetch.may_leave_no_list()).then_some([(SET_COOKIE, cookie)]),
+            set_cookie,
             [(CACHE_CONTROL, "no-store")],
             response.map_err(HttpError::from),
         )
@@ -196,6 +218,7 @@ impl Feed {
         if is_new {
             return Ok(());
         }
+
         let refuse = |reason| Err(Status::unavailable(format!("{reason}; keep the last list")));
         if parts.cluster.possibly_stale() {
             return refuse("this replica has no leader, so its list may be old");
@@ -203,6 +226,7 @@ impl Feed {
         if fetch.returned.is_some() {
             return Ok(());
         }
+
         let has_this_list = !fetch.has_cookie && self.acks.has_served(self.audience, name);
         if fetch.has_list() && !has_this_list {
             self.first_minute.note_earlier_client();
@@ -212,6 +236,7 @@ impl Feed {
         if may_be_incomplete && self.first_minute.is_running(parts) {
             return refuse("this cluster is new, and gives instances a minute to register");
         }
+
         let bridge = self.bridge.as_ref();
         if parts.cluster.started.elapsed() < MINUTE
             && bridge.is_some_and(|bridge| bridge.imported().is_none())
@@ -231,8 +256,10 @@ impl Feed {
         if state.revision.0 >= newest && !has_imported {
             return;
         }
-        let (registry, sequence) = (self.parts.cluster.raft.registry(), state.list.sequence);
-        let listed = BTreeSet::from_iter(state.list.services().cloned());
+
+        let registry = self.parts.cluster.raft.registry();
+        let sequence = state.list.sequence;
+        let listed: BTreeSet<ServiceName> = state.list.services().cloned().collect();
         let changed = registry
             .services()
             .filter(|service| service.revision() > state.revision)
@@ -240,20 +267,15 @@ impl Feed {
         let ended = listed
             .iter()
             .filter(|name| registry.service(name).is_none());
-        let bridged = imported
-            .keys()
-            .chain(state.imported.keys())
-            .filter(|_| has_imported);
-        for name in BTreeSet::from_iter(
-            changed
-                .chain(ended)
-                .chain(bridged)
-                .filter(|name| self.may_read(name)),
-        ) {
-            let (view, imported) = (
-                registry.view(name),
-                imported.get(name).map_or(&[][..], Vec::as_slice),
-            );
+        let mut outdated: BTreeSet<&ServiceName> = changed.chain(ended).collect();
+        if has_imported {
+            outdated.extend(imported.keys().chain(state.imported.keys()));
+        }
+        outdated.retain(|name| self.may_read(name));
+
+        for name in outdated {
+            let view = registry.view(name);
+            let imported = imported.get(name).map_or(&[][..], Vec::as_slice);
             let is_listed = !imported.is_empty()
                 || view.as_ref().is_some_and(|view| {
                     any_matches(&self.settings.export, name)
@@ -264,7 +286,9 @@ impl Feed {
                 is_listed.then(|| list::application(view.as_ref(), imported)),
             );
         }
-        (state.revision, state.imported) = (registry.applied().revision(), imported);
+
+        state.revision = registry.applied().revision();
+        state.imported = imported;
         if state.list.sequence != sequence {
             state.encoded.clear();
         }
@@ -281,7 +305,7 @@ impl Feed {
 }
 
 impl State {
-    /// Sets `fetch.sent`.
+    /// Builds the response, and sets `fetch.sent` if it has a list.
     fn respond(
         &mut self,
         fetch: &mut Fetch,
@@ -289,7 +313,9 @@ impl State {
         format: Format,
         accepts_gzip: bool,
     ) -> Result<Response, Status> {
-        let changes = (fetch.returned).and_then(|sequence| self.list.changes_since(sequence));
+        let changes = fetch
+            .returned
+            .and_then(|sequence| self.list.changes_since(sequence));
         let response = match wanted {
             Wanted::All => self.respond_with_list(None, format, accepts_gzip),
             Wanted::Delta if changes.is_some() => {
@@ -311,6 +337,7 @@ impl State {
                 document(format, "applications", &list)
             }
         }?;
+
         fetch.sent = Some(Version {
             sequence: self.list.sequence,
             revision: self.revision.0,
@@ -327,16 +354,22 @@ impl State {
     ) -> Result<Response, Status> {
         let is_large = changes.is_none_or(|count| count >= SMALL_DELTA);
         let uses_gzip = accepts_gzip && is_large;
-        let key = (changes, format, uses_gzip);
+        let key = Encoding {
+            changes,
+            format,
+            uses_gzip,
+        };
         let body = match self.encoded.get(&key) {
             Some(body) => body.clone(),
             None => {
                 long_work::run(is_large, || encode(&self.list, changes, format, uses_gzip))?.into()
             }
         };
+
         if changes.is_none() || self.encoded.len() < KEPT_DELTAS_MAX {
             self.encoded.insert(key, body.clone());
         }
+
         let encoding = uses_gzip.then_some([(CONTENT_ENCODING, "gzip")]);
         Ok(([(CONTENT_TYPE, format.content_type())], encoding, body).into_response())
     }
@@ -358,8 +391,10 @@ fn program(headers: &HeaderMap) -> String {
     let agent = headers
         .get(USER_AGENT)
         .and_then(|value| value.to_str().ok());
-    let letters = agent.unwrap_or_default().chars().take(PROGRAM_LETTERS_MAX);
-    letters
+    agent
+        .unwrap_or_default()
+        .chars()
+        .take(PROGRAM_LETTERS_MAX)
         .take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '-')
         .collect()
 }
@@ -387,6 +422,7 @@ fn encode(
         (None, Format::Json) => list.write_full(output),
         (None, Format::Xml) => list.write_xml(output),
     };
+
     let mut body = Vec::new();
     if uses_gzip {
         let mut gzip = BufWriter::new(GzEncoder::new(&mut body, Compression::new(3)));
@@ -399,7 +435,7 @@ fn encode(
 }
 
 impl Cookie {
-    fn of(headers: &HeaderMap) -> Option<Cookie> {
+    fn from_headers(headers: &HeaderMap) -> Option<Cookie> {
         let mut pairs = headers
             .get_all(COOKIE)
             .iter()

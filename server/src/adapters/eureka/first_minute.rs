@@ -14,7 +14,7 @@ use super::mapping::is_of_eureka;
 use crate::api::Parts;
 use crate::wall_clock;
 
-/// Two of Spring's keepalives.
+/// This is the time of two of Spring's keepalives.
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -53,6 +53,7 @@ fn age(parts: &Parts) -> Duration {
         .flat_map(|service| service.history())
         .map(|change| change.at_ms)
         .min();
+
     let age = Duration::from_millis(
         oldest_ms.map_or(0, |at_ms| wall_clock::now_ms().saturating_sub(at_ms)),
     );

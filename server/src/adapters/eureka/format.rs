@@ -23,7 +23,10 @@ pub(super) enum Format {
 impl Format {
     /// As Eureka's own server does, this chooses XML unless the client names JSON.
     pub(super) fn accepted(headers: &HeaderMap) -> Format {
-        let mut accepted = (headers.get_all(ACCEPT).iter()).flat_map(|value| value.to_str());
+        let mut accepted = headers
+            .get_all(ACCEPT)
+            .iter()
+            .flat_map(|value| value.to_str());
         if accepted.any(|value| value.contains("json")) {
             Format::Json
         } else {
@@ -64,7 +67,9 @@ fn write_element(writer: &mut Writer<&mut dyn Write>, name: &str, value: &Value)
     let mut start = BytesStart::new(name);
     match value {
         Value::Array(items) => {
-            return (items.iter()).try_for_each(|item| write_element(writer, name, item));
+            return items
+                .iter()
+                .try_for_each(|item| write_element(writer, name, item));
         }
         Value::Object(fields) => {
             for (key, value) in fields {
@@ -92,7 +97,9 @@ fn write_element(writer: &mut Writer<&mut dyn Write>, name: &str, value: &Value)
 /// A colon is left out, because parsers would look for its namespace.
 fn is_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
-        && (name.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         && !name.starts_with("xmlns")
 }
 
@@ -106,12 +113,36 @@ fn text(value: &Value) -> String {
     }
 }
 
+/// An XML element that is being read.
+#[derive(Default)]
+struct Element {
+    /// Its attributes, and the children that have ended.
+    fields: Map<String, Value>,
+    text: String,
+}
+
+impl Element {
+    /// The JSON of the element. `None` if it is empty.
+    fn into_value(mut self) -> Option<Value> {
+        match self.text.trim() {
+            "" if self.fields.is_empty() => None,
+            "" => Some(Value::Object(self.fields)),
+            text if self.fields.is_empty() => Some(Value::from(text)),
+            text => {
+                self.fields.insert("$".to_owned(), text.into());
+                Some(Value::Object(self.fields))
+            }
+        }
+    }
+}
+
 /// Reads an XML document as its JSON. Empty elements are left out.
 pub(super) fn xml_to_json(document: &str) -> Result<Value, String> {
     let mut reader = Reader::from_str(document);
     reader.config_mut().expand_empty_elements = true;
-    // The fields and the text of the current element, and of the elements around it.
-    let (mut current, mut outer) = ((Map::new(), String::new()), Vec::new());
+
+    let mut current = Element::default();
+    let mut outer = Vec::new();
     loop {
         match reader.read_event().map_err(|error| error.to_string())? {
             Event::Start(_) if outer.len() >= DEPTH_MAX => {
@@ -119,35 +150,30 @@ pub(super) fn xml_to_json(document: &str) -> Result<Value, String> {
             }
             Event::Start(start) => {
                 let attributes = start.attributes().flatten().map(|attribute| {
-                    let (key, value) = (attribute.key.as_ref(), &attribute.value);
+                    let key = attribute.key.as_ref();
+                    let value = &attribute.value;
                     (format!("@{key}"), Value::from(value.as_ref()))
                 });
-                outer.push(std::mem::replace(
-                    &mut current,
-                    (attributes.collect(), String::new()),
-                ));
+                let element = Element {
+                    fields: attributes.collect(),
+                    text: String::new(),
+                };
+                outer.push(std::mem::replace(&mut current, element));
             }
-            Event::Text(text) => current.1.push_str(&text),
-            Event::CData(text) => current.1.push_str(&text),
+            Event::Text(text) => current.text.push_str(&text),
+            Event::CData(text) => current.text.push_str(&text),
             Event::GeneralRef(name) => {
                 let reference = format!("&{};", &*name);
-                current.1 += &unescape(&reference).map_err(|error| error.to_string())?;
+                current.text += &unescape(&reference).map_err(|error| error.to_string())?;
             }
             Event::End(end) => {
                 let parent = outer.pop().unwrap_or_default();
-                let (mut fields, text) = std::mem::replace(&mut current, parent);
-                let value = match text.trim() {
-                    "" if fields.is_empty() => continue,
-                    "" => Value::Object(fields),
-                    text if fields.is_empty() => Value::from(text),
-                    text => {
-                        fields.insert("$".to_owned(), text.into());
-                        Value::Object(fields)
-                    }
-                };
-                current.0.insert(end.name().as_ref().to_owned(), value);
+                let element = std::mem::replace(&mut current, parent);
+                if let Some(value) = element.into_value() {
+                    current.fields.insert(end.name().as_ref().to_owned(), value);
+                }
             }
-            Event::Eof if outer.is_empty() => return Ok(Value::Object(current.0)),
+            Event::Eof if outer.is_empty() => return Ok(Value::Object(current.fields)),
             Event::Eof => return Err("an element is not closed".to_owned()),
             _ => {}
         }

@@ -109,6 +109,7 @@ impl InstanceInfo {
         } else {
             serde_json::from_slice(body).map_err(|error| error.to_string())
         };
+
         let envelope = document.and_then(|document| {
             serde_path_to_error::deserialize(document).map_err(|error| error.to_string())
         });
@@ -135,18 +136,18 @@ where
     D: Deserializer<'de>,
     T: Default + FromStr<Err: Display>,
 {
-    text(Value::deserialize(input)?).map_or(Ok(T::default()), |text| {
-        text.parse().map_err(D::Error::custom)
-    })
+    match text(Value::deserialize(input)?) {
+        Some(text) => text.parse().map_err(D::Error::custom),
+        None => Ok(T::default()),
+    }
 }
 
 fn texts<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<String, String>, D::Error> {
-    let pairs = Option::<BTreeMap<String, Value>>::deserialize(input)?
-        .into_iter()
-        .flatten();
+    let pairs = Option::<BTreeMap<String, Value>>::deserialize(input)?.unwrap_or_default();
     // Java names the class of an empty map.
-    let pairs = pairs.filter(|(key, _)| key != "@class");
     Ok(pairs
+        .into_iter()
+        .filter(|(key, _)| key != "@class")
         .filter_map(|(key, value)| Some((key, text(value)?)))
         .collect())
 }

@@ -46,7 +46,7 @@ enum Member {
 
 #[derive(Debug)]
 pub(super) struct List {
-    /// Random. It tells this list from those of other processes.
+    /// A random number that tells this list from those of other processes.
     pub(super) id: u64,
     /// The number of changes of entries.
     pub(super) sequence: u64,
@@ -61,13 +61,15 @@ pub(super) fn application(
     view: Option<&ServiceView>,
     imported: &[Arc<InstanceInfo>],
 ) -> Application {
-    let covered = view.into_iter().flat_map(|view| Coverage::of(view).groups);
-    let mut groups = Vec::from_iter(covered.filter(|group| group.weight > 0).map(|group| {
-        (
-            group.weight,
-            Vec::from_iter(group.members.into_iter().cloned().map(Member::Registered)),
-        )
-    }));
+    let covered = view.into_iter().flat_map(|view| Coverage::new(view).groups);
+    let mut groups: Vec<(u32, Vec<Member>)> = covered
+        .filter(|group| group.weight > 0)
+        .map(|group| {
+            let members = group.members.into_iter().cloned().map(Member::Registered);
+            (group.weight, members.collect())
+        })
+        .collect();
+
     // The old Eureka lists an instance for some time after it has moved.
     let has_moved = |info: &InstanceInfo| {
         view.zip(mapping::instance_id(info.id()).ok())
@@ -82,12 +84,12 @@ pub(super) fn application(
         Some((_, members)) => members.extend(imported),
         None => groups.push((1, imported.collect())),
     }
-    let capacities = groups
+
+    let capacities: Vec<(u32, Vec<u32>)> = groups
         .iter()
-        .map(|(weight, members)| (*weight, members.iter().map(Member::capacity).collect()));
-    let slots = slots::allot(&Vec::from_iter(capacities))
-        .into_iter()
-        .flatten();
+        .map(|(weight, members)| (*weight, members.iter().map(Member::capacity).collect()))
+        .collect();
+    let slots = slots::allot(&capacities).into_iter().flatten();
     let members = groups.into_iter().flat_map(|(_, members)| members);
     members
         .zip(slots)
@@ -140,18 +142,22 @@ impl List {
     pub(super) fn set(&mut self, service: &ServiceName, new: Option<Application>) {
         let mut old = self.applications.remove(service).unwrap_or_default();
         self.entries = self.entries - old.len() + new.as_ref().map_or(0, BTreeMap::len);
-        let changed = new
+
+        let changed: Vec<Arc<str>> = new
             .iter()
             .flatten()
-            .filter(|(id, entry)| old.remove(*id).as_ref() != Some(entry));
-        let changed = Vec::from_iter(changed.map(|(id, _)| Arc::clone(id)));
+            .filter(|(id, entry)| old.remove(*id).as_ref() != Some(entry))
+            .map(|(id, _)| Arc::clone(id))
+            .collect();
         for id in changed.into_iter().chain(old.into_keys()) {
             self.sequence += 1;
             self.changes.truncate(CHANGES_MAX - 1);
             self.changes.push_front((service.clone(), id));
         }
-        self.applications
-            .extend(new.map(|new| (service.clone(), new)));
+
+        if let Some(new) = new {
+            self.applications.insert(service.clone(), new);
+        }
     }
 
     /// The number of changes after a sequence number. `None` if they are not known.
@@ -163,7 +169,7 @@ impl List {
     /// One application, without its root. `None` if it is not listed.
     pub(super) fn application(&self, service: &ServiceName) -> Option<Value> {
         let entries = self.applications.get(service)?.values();
-        let instances = Vec::from_iter(entries.map(|entry| entry.info(service)));
+        let instances: Vec<InstanceInfo> = entries.map(|entry| entry.info(service)).collect();
         Some(json!({ "name": service.as_str().to_ascii_uppercase(), "instance": instances }))
     }
 
@@ -191,18 +197,18 @@ impl List {
 
     /// Writes the last `count` changes.
     pub(super) fn write_delta(&self, count: usize, output: &mut dyn Write) -> io::Result<()> {
-        let entries = BTreeSet::from_iter(self.changes.iter().take(count))
-            .into_iter()
-            .map(|(service, id)| {
-                match self
-                    .applications
-                    .get(service)
-                    .and_then(|entries| entries.get(id))
-                {
-                    Some(entry) => entry.info(service),
-                    None => placeholder(service.as_str(), id.to_string(), Action::Deleted),
-                }
-            });
+        let changed: BTreeSet<_> = self.changes.iter().take(count).collect();
+        let entries = changed.into_iter().map(|(service, id)| {
+            let entry = self
+                .applications
+                .get(service)
+                .and_then(|entries| entries.get(id));
+            match entry {
+                Some(entry) => entry.info(service),
+                None => placeholder(service.as_str(), id.to_string(), Action::Deleted),
+            }
+        });
+
         let old_marker =
             (count > 0).then(|| self.marker(self.sequence - count as u64, Action::Deleted));
         self.write(entries.chain(old_marker), output)
@@ -219,6 +225,7 @@ impl List {
             output,
             r#"{{"applications":{{"versions__delta":"1","apps__hashcode":"UNKNOWN_1_{up}","application":["#
         )?;
+
         let mut current = String::new();
         for entry in entries.chain([self.marker(self.sequence, Action::Added)]) {
             if entry.app == current {

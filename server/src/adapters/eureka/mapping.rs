@@ -43,7 +43,7 @@ const ZONE_KEY: &str = "zone";
 /// It is never returned, because Spring's weighted balancer would apply it a second time.
 pub(super) const WEIGHT_KEY: &str = "weight";
 
-/// Eureka's default.
+/// The duration of a lease by default, as in Eureka.
 const LEASE_SECONDS: u32 = 90;
 
 pub(super) fn service(app: &str) -> Result<ServiceName, Invalid> {
@@ -92,17 +92,23 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
             "must be the name of the application",
         ));
     }
+
     let address = address(info)?;
     let value = |key, default| info.metadata.get(key).map_or(default, String::as_str);
     let weight = value(WEIGHT_KEY, "1").parse::<u16>().ok();
     let capacity = weight
         .and_then(|weight| Capacity::new(u32::from(weight) * u32::from(CAPACITY_DEFAULT)).ok());
     let zone = Zone::parse(value(ZONE_KEY, "")).ok();
-    let dropped = [(WEIGHT_KEY, capacity.is_none()), (ZONE_KEY, zone.is_none())];
-    let dropped = dropped
-        .into_iter()
-        .filter_map(|(key, is_invalid)| is_invalid.then_some(key));
-    let metadata = metadata(info, &address, dropped.collect())?;
+
+    let mut dropped = Vec::new();
+    if capacity.is_none() {
+        dropped.push(WEIGHT_KEY);
+    }
+    if zone.is_none() {
+        dropped.push(ZONE_KEY);
+    }
+    let metadata = metadata(info, &address, dropped)?;
+
     let process = format!("{} {}", info.id(), info.last_updated_timestamp);
     let instance = InstanceSpec {
         id: instance_id(info.id())?,
@@ -133,12 +139,14 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
 
 /// The entry of an instance, with one slot.
 pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
-    let (stored, address) = (instance.metadata(), instance.address());
+    let stored = instance.metadata();
+    let address = instance.address();
     let (host, port) = address.as_str().rsplit_once(':').unwrap_or_default();
     let port = |is_enabled| Port {
         number: port.parse().unwrap_or_default(),
         is_enabled,
     };
+
     let is_secure = stored.get(SECURE_KEY).is_some() || instance.tls_identity().is_some();
     let time = |key| {
         stored
@@ -155,13 +163,14 @@ pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
             }
         })
     });
+
     let zone = Some((ZONE_KEY, instance.zone().as_str())).filter(|(_, zone)| !zone.is_empty());
     let metadata = stored
         .iter()
-        .filter(|(key, _)| !key.starts_with("trimtab.") && *key != WEIGHT_KEY);
-    let metadata = metadata
+        .filter(|(key, _)| !key.starts_with("trimtab.") && *key != WEIGHT_KEY)
         .chain(zone)
         .chain([(GROUP_KEY, instance.group().as_str())]);
+
     let duration_in_secs = (instance.ttl().as_millis() / 1_000) as u32;
     InstanceInfo {
         instance_id: original_id(instance),
@@ -242,6 +251,7 @@ fn metadata<'a>(
                 .to_owned(),
         )
     });
+
     let has_other_ip = !["", &info.host_name].contains(&info.ip_addr.as_str());
     let needed = [
         (ID_KEY, Some(info.id().to_owned())),
@@ -256,26 +266,30 @@ fn metadata<'a>(
         // This reserves room for the list.
         (DROPPED_KEY, Some("-".repeat(DROPPED_BYTES_MAX))),
     ];
-    let needed = needed
+    let mut pairs: BTreeMap<_, _> = needed
         .into_iter()
-        .filter_map(|(key, value)| Some((key.to_owned(), value?)));
-    let mut pairs = BTreeMap::from_iter(needed);
+        .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+        .collect();
     let checked = |pairs| {
         Metadata::new(pairs)
             .map_err(|invalid| invalid.at("eureka.instance.instance-id or ip-address"))
     };
     checked(pairs.clone())?;
 
-    let derived = (URL_KEYS.into_iter().zip(urls))
+    let derived = URL_KEYS
+        .into_iter()
+        .zip(urls)
         .chain([(metrics_endpoint::KEY, Some(actuator_metrics(info)))])
         .filter_map(|(key, value)| Some((key, value?)));
     // These come last, so that they can replace the protocol and the endpoint of the metrics.
-    let of_client = (info.metadata.iter())
+    let from_client = info
+        .metadata
+        .iter()
         .map(|(key, value)| (key.as_str(), value.clone()))
         .filter(|(key, _)| {
             !key.starts_with(PREFIX) && ![GROUP_KEY, ZONE_KEY, WEIGHT_KEY].contains(key)
         });
-    for (key, value) in derived.chain(of_client) {
+    for (key, value) in derived.chain(from_client) {
         let mut more = pairs.clone();
         more.insert(key.to_owned(), value);
         if Metadata::new(more.clone()).is_ok() {
@@ -284,6 +298,7 @@ fn metadata<'a>(
             dropped.push(key);
         }
     }
+
     pairs.remove(DROPPED_KEY);
     if !dropped.is_empty() {
         let keys = dropped.join(",");

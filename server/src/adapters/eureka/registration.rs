@@ -93,14 +93,16 @@ impl Target<'_> {
         let is_outdated = stored
             .as_ref()
             .is_some_and(|stored| times(stored) > times(info));
-        let stored =
-            stored.filter(|stored| stored.last_updated_timestamp == info.last_updated_timestamp);
+        let is_same_process = stored
+            .as_ref()
+            .is_some_and(|stored| stored.last_updated_timestamp == info.last_updated_timestamp);
         // A replica that hung delivers a request late, or a process stops after its successor has
         // started.
-        if is_outdated && (stored.is_some() || is_down(info.status)) {
+        if is_outdated && (is_same_process || is_down(info.status)) {
             return Ok(());
         }
-        let same_process = before.filter(|_| stored.is_some());
+
+        let same_process = if is_same_process { before } else { None };
         let lease = match &same_process {
             Some(before) if is_down(info.status) => before.lease,
             _ => {
@@ -110,6 +112,7 @@ impl Target<'_> {
                 self.grant_lease(command).await?
             }
         };
+
         if is_down(info.status) {
             let lease = LeaseKey {
                 service: self.service.clone(),
@@ -125,6 +128,7 @@ impl Target<'_> {
             };
             self.writer().set_status(status).await?;
         }
+
         self.end_earlier_drain(info).await?;
         self.forward(Forward::Change);
         Ok(())
@@ -139,11 +143,13 @@ impl Target<'_> {
         let parts = self.parts();
         self.client.require_service(&self.service)?;
         parts.cluster.require_caught_up()?;
+
         let Some(instance) = self.local() else {
             self.registrar.first_minute.note_earlier_client();
             return Err(self.unknown());
         };
         self.check_owner(&instance)?;
+
         let stored = mapping::to_info(&self.service, &instance);
         // A report of DOWN does not store its timestamp.
         let is_down = is_down(status) && instance.status() == instance::Status::Draining;
@@ -151,17 +157,17 @@ impl Target<'_> {
         if is_up_again || (!is_down && last_dirty_timestamp > stored.last_dirty_timestamp) {
             return Err(self.unknown());
         }
-        let renewed = parts
+
+        let lost = parts
             .instances
             .keepalives
             .renew(&parts.cluster.raft, vec![instance.lease_key(&self.service)])
-            .await;
-        if !renewed
-            .map_err(|error| Status::unavailable(error.to_string()))?
-            .is_empty()
-        {
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        if !lost.is_empty() {
             return Err(self.unknown());
         }
+
         self.forward(Forward::Keepalive);
         Ok(())
     }
@@ -180,6 +186,7 @@ impl Target<'_> {
     pub(super) async fn set_drained(&self, is_drained: bool) -> Result<(), Status> {
         let instance = self.for_change().await?;
         let process = mapping::to_info(&self.service, &instance).last_updated_timestamp;
+
         match (self.drain(), is_drained) {
             (None, true) => {
                 self.adjust(Adjustment::DrainProcess(process), DRAIN_REASON)
@@ -189,13 +196,15 @@ impl Target<'_> {
                 self.adjust(Adjustment::Undrain, DRAIN_REASON).await?
             }
             (Some(_), false) => {
-                let (service, id) = (&self.service, &self.id);
+                let service = &self.service;
+                let id = &self.id;
                 return Err(Status::failed_precondition(format!(
                     "an operator has drained this instance. To end that: trimtab instance undrain {service} {id}"
                 )));
             }
             (None, false) | (Some(_), true) => {}
         }
+
         self.forward(Forward::Change);
         Ok(())
     }
@@ -203,8 +212,11 @@ impl Target<'_> {
     /// The instance, also if it gets no calls.
     pub(super) fn get(&self) -> Result<InstanceInfo, Status> {
         self.parts().cluster.require_caught_up()?;
-        let instance = self.local().filter(|instance| is_of_eureka(instance));
-        let instance = instance.ok_or_else(|| self.unknown())?;
+        let instance = self
+            .local()
+            .filter(|instance| is_of_eureka(instance))
+            .ok_or_else(|| self.unknown())?;
+
         let overridden = if instance.force_drained {
             InstanceStatus::OutOfService
         } else {
@@ -218,18 +230,20 @@ impl Target<'_> {
 
     /// Refuses a registration that would replace an instance that is not the client's own.
     fn check_conflicts(&self, command: &Register, before: Option<&Instance>) -> Result<(), Status> {
-        let (parts, new) = (self.parts(), &command.instance);
         // A client without TLS must not keep an id from one with a certificate.
-        let protected =
-            before.filter(|before| self.client.identity().is_none() || !came_as_plain_text(before));
-        protected
-            .map(|before| self.check_owner(before))
-            .transpose()?;
+        if let Some(before) = before
+            && (self.client.identity().is_none() || !came_as_plain_text(before))
+        {
+            self.check_owner(before)?;
+        }
+
         // The registry removes an instance whose address another one registers.
-        let takes_address =
-            |other: &Arc<Instance>| *other.address() == new.address && !came_as_plain_text(other);
+        let takes_address = |other: &Arc<Instance>| {
+            *other.address() == command.instance.address && !came_as_plain_text(other)
+        };
         if self.is_plain_text()
-            && parts
+            && self
+                .parts()
                 .cluster
                 .raft
                 .registry()
@@ -266,13 +280,18 @@ impl Target<'_> {
         let may_guess = self.registrar.first_minute.is_running(self.parts())
             && info.status == InstanceStatus::Up
             && (!self.is_plain_text() || others.all(|other| came_as_plain_text(other)));
+
         // Spring sets `lastDirtyTimestamp` to the present before it registers again.
         let times = [info.last_updated_timestamp, info.last_dirty_timestamp]
             .into_iter()
             .filter(|at_ms| *at_ms > 0);
-        let since_ms = times.min().map_or(wall_clock::now_ms(), i64::unsigned_abs);
-        let since_ms = since_ms.min(PLAIN_TEXT_LATER_MS)
-            + PLAIN_TEXT_LATER_MS * u64::from(self.is_plain_text());
+        let started_ms = times.min().map_or(wall_clock::now_ms(), i64::unsigned_abs);
+        let delay_ms = if self.is_plain_text() {
+            PLAIN_TEXT_LATER_MS
+        } else {
+            0
+        };
+        let since_ms = started_ms.min(PLAIN_TEXT_LATER_MS) + delay_ms;
         may_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
     }
 
@@ -307,7 +326,7 @@ impl Target<'_> {
             },
             reason: Reason::parse(reason).map_err(from_invalid)?,
             at_ms: wall_clock::now_ms(),
-            // Also the last ready instance. It could report DOWN as well.
+            // Even the last ready instance may be drained, because it could report DOWN as well.
             force: true,
             ..Change::default()
         };
@@ -335,7 +354,8 @@ impl Target<'_> {
             return Err(self.denial("the instance has registered with a certificate"));
         }
         if !is_of_eureka(instance) || mapping::original_id(instance) != self.original_id {
-            let (service, id) = (&self.service, &self.id);
+            let service = &self.service;
+            let id = &self.id;
             return Err(Status::failed_precondition(format!(
                 "another instance of {service} has the id {id}. Set eureka.instance.instance-id"
             )));

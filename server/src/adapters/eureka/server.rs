@@ -14,7 +14,7 @@ use axum::{Extension, Router};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::header::{CONTENT_LENGTH, LOCATION, ORIGIN};
-use http::{HeaderMap, Method, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -91,11 +91,14 @@ impl EurekaServer {
     /// Serves until the replica stops.
     pub(crate) async fn run(self, acceptor: Acceptor, parts: Parts) {
         info!(address = %self.address, "serving Eureka's API");
-        let (settings, first_minute) = (self.settings, Arc::default());
+
+        let settings = self.settings;
+        let first_minute = Arc::default();
         let (bridge, bridging) = self
             .upstream
             .map(|upstream| Bridge::new(parts.clone(), upstream, settings.import.clone()))
             .unzip();
+
         let acks = Acks::register(&parts.callers.connected);
         let feed = |audience| {
             Feed::new(
@@ -107,6 +110,7 @@ impl EurekaServer {
                 Arc::clone(&first_minute),
             )
         };
+
         let port = Port::Eureka {
             allows_plain_text: !settings.plain_text.is_empty(),
         };
@@ -120,6 +124,7 @@ impl EurekaServer {
                 bridge,
             },
         };
+
         let background = async {
             let tasks =
                 async { tokio::join!(update_acks(&parts, &acks), OptionFuture::from(bridging)) };
@@ -145,11 +150,12 @@ async fn update_acks(parts: &Parts, acks: &Acks) {
 }
 
 fn routes(api: Api) -> Router {
-    let add = |router: Router<_>, base| {
+    let mut router = Router::new();
+    for base in ["/eureka", "/eureka/uncached"] {
         let apps = format!("{base}/apps");
-        router
-            .route(&apps, get(all))
-            .route(&format!("{apps}/"), get(all))
+        router = router
+            .route(&apps, get(full_list))
+            .route(&format!("{apps}/"), get(full_list))
             .route(&format!("{apps}/delta"), get(delta))
             .route(&format!("{base}/vips/{{name}}"), get(vip))
             .route(
@@ -168,11 +174,9 @@ fn routes(api: Api) -> Router {
             .route(
                 &format!("{apps}/{{app}}/{{id}}/status"),
                 put(set_status).delete(remove_status),
-            )
-    };
-    let router = ["/eureka", "/eureka/uncached"]
-        .into_iter()
-        .fold(Router::new(), add);
+            );
+    }
+
     router
         .route_layer(map_request(refuse_web_pages))
         .with_state(Arc::new(api))
@@ -189,16 +193,19 @@ async fn refuse_web_pages(request: Request) -> Result<Request, HttpError> {
 /// Spring logs neither the body nor the reason phrase of an error. But it logs a header `Location`
 /// that is no URI. Other clients ignore that header in an error.
 async fn explain(method: Method, mut response: Response) -> Response {
-    let refusal = response.extensions().get::<Status>().filter(|_| {
-        response.status().is_client_error() && response.status() != StatusCode::NOT_FOUND
-    });
-    if let Some(Ok(value)) = refusal.map(|refusal| {
-        format!(
-            "Trimtab refuses the registration: {:.500}",
-            refusal.message()
-        )
-        .try_into()
-    }) {
+    let status = response.status();
+    if !status.is_client_error() || status == StatusCode::NOT_FOUND {
+        return response;
+    }
+    let Some(refusal) = response.extensions().get::<Status>() else {
+        return response;
+    };
+
+    let reason = format!(
+        "Trimtab refuses the registration: {:.500}",
+        refusal.message()
+    );
+    if let Ok(value) = HeaderValue::try_from(reason) {
         response.headers_mut().insert(LOCATION, value);
         // Spring fails before that, if the body of a keepalive's response is no instance.
         if method == Method::PUT {
@@ -224,7 +231,7 @@ impl Api {
     }
 }
 
-async fn all(api: Shared, client: Client, request: http::request::Parts) -> Response {
+async fn full_list(api: Shared, client: Client, request: http::request::Parts) -> Response {
     api.fetch(&client, &request, Wanted::All).await
 }
 

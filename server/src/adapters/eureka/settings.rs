@@ -59,32 +59,28 @@ impl TryFrom<String> for ServicePattern {
 impl EurekaSettings {
     /// Refuses settings that would have no effect.
     pub(crate) fn check(self, has_port: bool, has_tls: bool) -> Result<Self, ConfigError> {
-        let (has_plain_text, has_bridge) = (!self.plain_text.is_empty(), self.bridge.is_some());
-        let lacks = [
-            (
-                "--eureka-plain-text",
-                has_plain_text && !has_port,
-                "--eureka",
-            ),
-            ("--eureka-plain-text", has_plain_text && !has_tls, "--tls"),
-            (
-                "--eureka-export",
-                !self.export.is_empty() && !has_port,
-                "--eureka",
-            ),
-            ("--eureka-bridge", has_bridge && !has_port, "--eureka"),
-            (
-                "--eureka-import",
-                !self.import.is_empty() && !has_bridge,
-                "--eureka-bridge",
-            ),
-        ];
-        match lacks.into_iter().find(|(_, lacks, _)| *lacks) {
-            Some((setting, _, needed)) => {
+        let require = |setting: &'static str, needed: &str, is_present: bool| {
+            if is_present {
+                Ok(())
+            } else {
                 Err(invalid(setting, "set", format!("it needs {needed}")))
             }
-            None => Ok(self),
+        };
+
+        if !self.plain_text.is_empty() {
+            require("--eureka-plain-text", "--eureka", has_port)?;
+            require("--eureka-plain-text", "--tls", has_tls)?;
         }
+        if !self.export.is_empty() {
+            require("--eureka-export", "--eureka", has_port)?;
+        }
+        if self.bridge.is_some() {
+            require("--eureka-bridge", "--eureka", has_port)?;
+        }
+        if !self.import.is_empty() {
+            require("--eureka-import", "--eureka-bridge", self.bridge.is_some())?;
+        }
+        Ok(self)
     }
 }
 

@@ -2,10 +2,10 @@
 //!
 //! Eureka's client gives an instance one slot for each name in its `vipAddress`.
 
-/// With so many slots, the error of a share is about 0.17 points at most.
+/// With this many slots, the error of a share is about 0.17 points at most.
 const ENOUGH: f64 = 300.0;
 
-/// For shares down to 0.1 %. A smaller one still gets one slot.
+/// This many slots are enough for shares down to 0.1 %. A smaller share still gets one slot.
 const ENOUGH_MAX: f64 = 1_000.0;
 
 /// Bounds the slots if capacities differ much.
@@ -18,50 +18,66 @@ const PER_INSTANCE_MAX: f64 = 10.0;
 /// instance of another group may get none.
 pub(super) fn allot(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
     let whole: f64 = groups.iter().map(|(weight, _)| f64::from(*weight)).sum();
-    let shares = |(weight, capacities): &(u32, Vec<u32>)| {
+    let shares = |(weight, capacities): &(u32, Vec<u32>)| -> Vec<f64> {
         let sum: f64 = capacities.iter().copied().map(f64::from).sum();
-        Vec::from_iter(
-            capacities
-                .iter()
-                .map(|own| f64::from(*own) / sum * f64::from(*weight) / whole),
-        )
+        capacities
+            .iter()
+            .map(|capacity| f64::from(*capacity) / sum * f64::from(*weight) / whole)
+            .collect()
     };
+
     let Some(largest) = groups
         .iter()
         .max_by_key(|(weight, members)| (*weight, members.len()))
     else {
         return Vec::new();
     };
-    let all = Vec::from_iter(groups.iter().map(shares));
+
+    let all_shares: Vec<Vec<f64>> = groups.iter().map(shares).collect();
     let enough = groups
         .iter()
         .map(|(weight, _)| whole / f64::from(*weight))
         .fold(ENOUGH, f64::max)
         .min(ENOUGH_MAX);
-    let step = 1.0 / shares(largest).into_iter().fold(1.0, f64::min);
-    let step = step.min(enough + PER_INSTANCE_MAX * all.iter().flatten().count() as f64);
+
+    // A step gives one slot to the smallest instance of the largest group.
+    let smallest_share = shares(largest).into_iter().fold(1.0, f64::min);
+    let instances = all_shares.iter().flatten().count();
+    let step = f64::min(
+        1.0 / smallest_share,
+        enough + PER_INSTANCE_MAX * instances as f64,
+    );
+
     let is_exact = |total: f64| {
-        all.iter()
+        all_shares
+            .iter()
             .flatten()
             .map(|share| share * total)
             .all(|slots| slots > 0.5 && (slots - slots.round()).abs() < 1e-6)
     };
+
     let mut total = step;
     while total.round() < enough && !is_exact(total) {
         total += step;
     }
-    all.iter().map(|shares| divide(shares, total)).collect()
+    all_shares
+        .iter()
+        .map(|shares| divide(shares, total))
+        .collect()
 }
 
 /// Rounds the cumulative shares, so that the slots of a group add up.
 fn divide(shares: &[f64], total: f64) -> Vec<usize> {
-    let (mut sum, mut given) = (0.0, 0);
-    let slots = shares.iter().map(|share| {
+    let mut slots = Vec::with_capacity(shares.len());
+    let mut sum: f64 = 0.0;
+    let mut given = 0;
+    for share in shares {
         sum += share * total;
         let up_to = (sum.round() as usize).max(1);
-        up_to - std::mem::replace(&mut given, up_to)
-    });
-    slots.collect()
+        slots.push(up_to - given);
+        given = up_to;
+    }
+    slots
 }
 
 #[cfg(test)]

@@ -58,38 +58,44 @@ pub enum Sticky {
 }
 
 impl EdgeConfig {
-    pub(super) fn of(fields: &BTreeMap<String, Value>) -> Result<EdgeConfig, XdsError> {
+    pub(super) fn from_metadata(fields: &BTreeMap<String, Value>) -> Result<EdgeConfig, XdsError> {
         let service = |value: &Value| ServiceName::parse_ignoring_case(text(value)?).ok();
         let rule = format!("must be a list of at most {SERVICES_MAX} names of services");
         let services = field(fields, "trimtab.services", &rule, |value| {
             list(value, SERVICES_MAX)?.iter().map(service).collect()
         })?;
+
         let rule = format!("must map at most {ENTRIES_MAX} host names without a port to services");
         let hosts = field(fields, "trimtab.hosts", &rule, |value| {
             map(value, is_name, service)
         })?;
+
         let rule = format!("must map at most {ENTRIES_MAX} services to 0.001 to 86400 seconds");
         let timeouts = field(fields, "trimtab.response_timeouts", &rule, |value| {
             map(value, |key| key == "*" || is_name(key), seconds)
         })?;
+
         let is_set = |path| {
             field(fields, path, "must be true or false", flag).map(Option::unwrap_or_default)
         };
         let rule = "must be IP:PORT, for example 127.0.0.1:8080";
         let address = |path| field(fields, path, rule, |value| text(value)?.parse().ok());
         let proxies = field(fields, "trimtab.trusted_proxies", "must be 0 to 255", count)?;
+
         let header = field(fields, "trimtab.sticky_header", NAME_RULE, name)?;
         let cookie = field(fields, "trimtab.sticky_cookie", NAME_RULE, name)?;
         if header.is_some() && cookie.is_some() {
             let rule = "must not be set together with trimtab.sticky_header";
             return Err(XdsError::metadata("trimtab.sticky_cookie", rule));
         }
+
         let namespace = field(
             fields,
             "trimtab.namespace",
             "must be SOURCE/NAMESPACE",
             |value| SourceNamespace::parse(text(value)?),
         )?;
+
         Ok(EdgeConfig {
             namespace,
             services: services.unwrap_or_default(),
@@ -136,14 +142,17 @@ fn name(value: &Value) -> Option<String> {
     text(value).filter(|name| is_name(name)).map(str::to_owned)
 }
 
-/// The keys are in lower case.
+/// Reads an object, and converts its keys to lower case.
 fn map<T>(
     value: &Value,
     is_key: fn(&str) -> bool,
     parse: impl Fn(&Value) -> Option<T>,
 ) -> Option<BTreeMap<String, T>> {
     let entry = |(key, value): (&String, _)| {
-        is_key(key).then_some((key.to_ascii_lowercase(), parse(value)?))
+        if !is_key(key) {
+            return None;
+        }
+        Some((key.to_ascii_lowercase(), parse(value)?))
     };
     match &value.kind {
         Some(Kind::StructValue(map)) if map.fields.len() <= ENTRIES_MAX => {

@@ -20,7 +20,7 @@ use trimtab_registry::view::ServiceView;
 const REFRESH_EVERY: Duration = Duration::from_secs(30);
 
 /// Timeout of a lookup. After a failure the previous address stays.
-const LOOKUP_TAKES: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A service waits for its first lookups at most this time. Then instances whose names are not
 /// resolved are left out.
@@ -87,6 +87,7 @@ impl HostResolver {
         if let Some(numeric) = address.numeric() {
             return (Resolution::Address(numeric), false);
         }
+
         let mut services = self.services();
         let hosts = services.entry(service.clone()).or_default();
         let host = hosts.known.entry(address.clone()).or_insert_with(|| {
@@ -98,6 +99,7 @@ impl HostResolver {
                 asked_in: 0,
             }
         });
+
         host.asked_in = hosts.round;
         match host.found {
             Resolution::Pending if hosts.is_overdue => (Resolution::NotFound, true),
@@ -125,14 +127,20 @@ impl HostResolver {
     /// Ends the wait of services that have waited too long.
     fn end_waits(&self) {
         let mut services = self.services();
-        let is_late = |hosts: &&mut Hosts| {
-            let since = hosts.pending_since.filter(|_| !hosts.is_overdue);
-            since.is_some_and(|since| since.elapsed() >= PENDING_MAX)
-        };
-        let late = services.values_mut().filter(is_late);
-        let ended = late.map(|hosts| hosts.is_overdue = true).count();
+        let mut has_ended_any = false;
+        for hosts in services.values_mut() {
+            if !hosts.is_overdue
+                && hosts
+                    .pending_since
+                    .is_some_and(|since| since.elapsed() >= PENDING_MAX)
+            {
+                hosts.is_overdue = true;
+                has_ended_any = true;
+            }
+        }
         drop(services);
-        if ended > 0 {
+
+        if has_ended_any {
             self.rounds.send_modify(|round| *round += 1);
         }
     }
@@ -155,6 +163,7 @@ impl HostResolver {
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut check = interval(PENDING_CHECK);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let begun = tokio::select! {
                 _ = refresh.tick() => self.begin(|_| true),
@@ -165,6 +174,7 @@ impl HostResolver {
                     continue;
                 }
             };
+
             for (service, names) in begun {
                 let permits = &permits;
                 rounds.push(async move {
@@ -194,8 +204,11 @@ impl HostResolver {
             let found = look_up(&address).await;
             (address, found)
         });
-        let lookups = stream::iter(lookups).buffer_unordered(LOOKUPS_PER_SERVICE_MAX);
-        let found: Vec<(Address, Option<SocketAddr>)> = lookups.collect().await;
+        let found: Vec<(Address, Option<SocketAddr>)> = stream::iter(lookups)
+            .buffer_unordered(LOOKUPS_PER_SERVICE_MAX)
+            .collect()
+            .await;
+
         let mut services = self.services();
         let Some(hosts) = services.get_mut(service) else {
             return;
@@ -209,20 +222,29 @@ impl HostResolver {
                 };
             }
         }
+
         let round = hosts.round;
-        (hosts.known).retain(|_, host| host.asked_in + ROUNDS_KEPT >= round);
+        hosts
+            .known
+            .retain(|_, host| host.asked_in + ROUNDS_KEPT >= round);
         hosts.round += 1;
         hosts.is_busy = false;
-        let mut found = hosts.known.values().map(|host| host.found);
-        if !found.any(|resolution| resolution == Resolution::Pending) {
-            (hosts.pending_since, hosts.is_overdue) = (None, false);
+        if hosts
+            .known
+            .values()
+            .all(|host| host.found != Resolution::Pending)
+        {
+            hosts.pending_since = None;
+            hosts.is_overdue = false;
         }
+
         if hosts.has_new {
             self.is_asked.notify_one();
         }
         if hosts.known.is_empty() {
             services.remove(service);
         }
+
         drop(services);
         self.rounds.send_modify(|round| *round += 1);
     }
@@ -234,7 +256,7 @@ impl HostResolver {
 
 /// Looks up a host name. Always returns the same one of several addresses.
 async fn look_up(address: &Address) -> Option<SocketAddr> {
-    let found = timeout(LOOKUP_TAKES, lookup_host(address.to_string())).await;
+    let found = timeout(LOOKUP_TIMEOUT, lookup_host(address.to_string())).await;
     found.ok()?.ok()?.min()
 }
 

@@ -24,7 +24,7 @@ pub(super) enum LoadReader {
 }
 
 impl LoadReader {
-    pub(super) fn of(client: &ClientInfo) -> LoadReader {
+    pub(super) fn new(client: &ClientInfo) -> LoadReader {
         match (client.is_envoy(), client.edge.exports_calls) {
             (false, _) => LoadReader::Grpc,
             (true, false) => LoadReader::Envoy,
@@ -46,17 +46,19 @@ impl LoadReader {
             {
                 report.add_refused(&target, cluster.total_dropped_requests);
             }
+
             for stats in &cluster.upstream_locality_stats {
-                let (region, sub_zone) = stats
-                    .locality
-                    .as_ref()
-                    .map_or(("", ""), |of| (&*of.region, &*of.sub_zone));
+                let (region, sub_zone) = match &stats.locality {
+                    Some(locality) => (&*locality.region, &*locality.sub_zone),
+                    None => ("", ""),
+                };
                 if let Some(target) = find(region) {
                     report.add_calls(&target, sub_zone, self.load(stats));
                     report.add_in_flight(&target, stats.total_requests_in_progress);
                 }
             }
         }
+
         report
     }
 
@@ -71,6 +73,7 @@ impl LoadReader {
         if self == LoadReader::OnlyInFlight {
             return activity;
         }
+
         Load {
             calls,
             errors,

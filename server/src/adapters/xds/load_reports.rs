@@ -72,14 +72,17 @@ impl LoadReports {
                 "a load report has at most {CLUSTERS_MAX} clusters"
             )));
         }
+
         let shared = &self.shared;
         let reporter = match &mut self.reporter {
             Some(reporter) => reporter,
             none => none.insert(Reporter::connect(shared, &self.client, request)?),
         };
+
         let latest = |service: &_| shared.views.latest(service);
         let report = reporter.reader.read(&request.cluster_stats, latest);
         let identity = self.client.identity().map(Identity::as_str);
+
         shared
             .reports
             .count_dependencies(now, &reporter.source, &report.loads);
@@ -87,6 +90,7 @@ impl LoadReports {
         shared
             .callers
             .replace_in_flight(reporter.connection, report.in_flight);
+
         Ok(())
     }
 }
@@ -98,21 +102,25 @@ impl Stream for LoadReports {
         let Some(report) = ready!(Pin::new(&mut self.requests).poll_next(context)?) else {
             return Poll::Ready(None);
         };
+
         let now = self.shared.started.elapsed();
         if !self.report_limit.allows(now) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let is_first = self.reporter.is_none();
         if let Err(refused) = self.add(now, &report) {
             return Poll::Ready(Some(Err(refused)));
         }
+
         if is_first {
             return Poll::Ready(Some(Ok(LoadStatsResponse {
                 load_reporting_interval: Some(convert::duration(REPORT_INTERVAL)),
                 send_all_clusters: true,
             })));
         }
+
         // Other tasks run before the next report.
         context.waker().wake_by_ref();
         Poll::Pending
@@ -126,13 +134,14 @@ impl Reporter {
         connection: &ClientConnection,
         report: &LoadStatsRequest,
     ) -> Result<Reporter, Status> {
-        let client = ClientInfo::of(report.node.clone().unwrap_or_default());
-        let client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let client = ClientInfo::from_node(report.node.clone().unwrap_or_default())
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+
         // Several processes can have the same node id.
         let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
         let name = connection.own_id(&client.name);
         Ok(Reporter {
-            reader: LoadReader::of(&client),
+            reader: LoadReader::new(&client),
             source: connection.source_of_calls(&client.part_of),
             connection: shared.callers.connect_reporter(id, name),
         })

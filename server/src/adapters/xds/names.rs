@@ -62,7 +62,7 @@ impl Type {
     }
 
     /// The type with this URL, if it is supported.
-    pub fn of(url: &str) -> Option<Type> {
+    pub fn from_url(url: &str) -> Option<Type> {
         Type::ALL.into_iter().find(|kind| kind.url() == url)
     }
 
@@ -86,11 +86,13 @@ pub fn cluster(
     for mark in by_name.into_iter().chain(protocol) {
         name.extend(["+", mark]);
     }
+
     if let Some(identity) = transport.identity {
         // gRPC for Go takes a name with "://" for a URL, and requests only the end of its path.
         let identity = identity.as_str().replace('%', "%25");
         name.extend(["/", &identity.replace("://", ":%2F%2F")]);
     }
+
     name
 }
 
@@ -220,10 +222,10 @@ mod tests {
     #[test]
     fn type_urls_are_parsed() {
         for kind in Type::ALL {
-            assert_eq!(Type::of(kind.url()), Some(kind));
+            assert_eq!(Type::from_url(kind.url()), Some(kind));
         }
         assert_eq!(
-            Type::of("type.googleapis.com/envoy.config.core.v3.Node"),
+            Type::from_url("type.googleapis.com/envoy.config.core.v3.Node"),
             None
         );
     }

@@ -23,7 +23,7 @@ const KIND_LENGTH_MAX: usize = 64;
 /// has it twice.
 const PATH_BYTES_MAX: usize = 256;
 
-/// More than the names of a service and a group have.
+/// Maximum length of `trimtab.part_of`. The names of a service and a group together are shorter.
 const PART_OF_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -46,43 +46,28 @@ pub struct ClientInfo {
 
 impl ClientInfo {
     /// Reads the node of a request.
-    pub fn of(node: Node) -> Result<ClientInfo, XdsError> {
-        let version = match node.user_agent_version_type {
-            Some(UserAgentVersionType::UserAgentVersion(version)) => version,
-            Some(UserAgentVersionType::UserAgentBuildVersion(build)) => {
-                let version = build.version.unwrap_or_default();
-                let (major, minor) = (version.major_number, version.minor_number);
-                format!("{major}.{minor}.{}", version.patch)
-            }
-            None => String::new(),
-        };
-        let kind = format!("{} {version}", node.user_agent_name);
-        // It cannot look like an identity.
-        let is_kept =
-            |character: &char| character.is_ascii_alphanumeric() || " ._-".contains(*character);
-        let kind: String = kind.chars().filter(is_kept).take(KIND_LENGTH_MAX).collect();
-        let mut kind = kind.trim().to_owned();
-        if kind.is_empty() {
-            kind = "xDS client".to_owned();
-        }
-        let said = node
+    pub fn from_node(node: Node) -> Result<ClientInfo, XdsError> {
+        let kind = kind(&node.user_agent_name, node.user_agent_version_type);
+
+        let settings = node
             .metadata
             .and_then(|mut metadata| metadata.fields.remove("trimtab"));
-        let fields = match said.map(|value| value.kind) {
+        let fields = match settings.map(|value| value.kind) {
             None => BTreeMap::new(),
-            Some(Some(Kind::StructValue(said))) => said.fields,
+            Some(Some(Kind::StructValue(settings))) => settings.fields,
             Some(_) => return Err(XdsError::metadata("trimtab", "must be an object")),
         };
+
         Ok(ClientInfo {
             name: chosen_name(&node.id),
-            program: Program::of(&kind),
+            program: Program::from_kind(&kind),
             kind,
             zone: chosen_name(&node.locality.unwrap_or_default().zone),
             part_of: match fields.get("part_of").and_then(|value| value.kind.as_ref()) {
                 Some(Kind::StringValue(text)) => shortened(text, PART_OF_BYTES_MAX),
                 _ => String::new(),
             },
-            edge: EdgeConfig::of(&fields)?,
+            edge: EdgeConfig::from_metadata(&fields)?,
             certificates: fields.get("certificates").map(certificates).transpose()?,
         })
     }
@@ -99,6 +84,34 @@ impl ClientInfo {
 
     pub fn is_envoy(&self) -> bool {
         self.program.is_envoy()
+    }
+}
+
+/// The name and version of a program, such as `envoy 1.40.0`.
+fn kind(user_agent: &str, version: Option<UserAgentVersionType>) -> String {
+    let version = match version {
+        Some(UserAgentVersionType::UserAgentVersion(version)) => version,
+        Some(UserAgentVersionType::UserAgentBuildVersion(build)) => {
+            let version = build.version.unwrap_or_default();
+            format!(
+                "{}.{}.{}",
+                version.major_number, version.minor_number, version.patch
+            )
+        }
+        None => String::new(),
+    };
+
+    // Other characters are dropped, so that the text cannot look like an identity.
+    let is_kept =
+        |character: &char| character.is_ascii_alphanumeric() || " ._-".contains(*character);
+    let kind: String = format!("{user_agent} {version}")
+        .chars()
+        .filter(is_kept)
+        .take(KIND_LENGTH_MAX)
+        .collect();
+    match kind.trim() {
+        "" => "xDS client".to_owned(),
+        kind => kind.to_owned(),
     }
 }
 
@@ -163,7 +176,7 @@ mod tests {
             values: vec![string("catalog")],
         }));
         let listen = string("127.0.0.1:8080");
-        let client = ClientInfo::of(node(&[("services", services), ("listen", listen)]));
+        let client = ClientInfo::from_node(node(&[("services", services), ("listen", listen)]));
         let client = client.expect("valid");
         assert_eq!(
             (client.name.as_str(), client.kind.as_str()),
@@ -180,7 +193,7 @@ mod tests {
                 user_agent_name: name.to_owned(),
                 ..Node::default()
             };
-            let client = ClientInfo::of(node).expect("valid");
+            let client = ClientInfo::from_node(node).expect("valid");
 
             let kind = client.caller_kind("web", [127, 0, 0, 1].into());
             assert_ne!(kind.name, "");
@@ -191,7 +204,7 @@ mod tests {
     #[test]
     fn invalid_metadata_is_refused_with_the_field() {
         let refused = |key, value| {
-            ClientInfo::of(node(&[(key, value)]))
+            ClientInfo::from_node(node(&[(key, value)]))
                 .expect_err("invalid")
                 .to_string()
         };

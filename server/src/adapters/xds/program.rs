@@ -44,7 +44,7 @@ pub enum Feature {
 
 impl Program {
     /// Reads the kind of a caller, such as `envoy 1.40.0`.
-    pub fn of(kind: &str) -> Program {
+    pub fn from_kind(kind: &str) -> Program {
         let (family, version) = match kind {
             _ if kind.starts_with("envoy") => (Family::Envoy, kind.strip_prefix("envoy ")),
             _ if kind.starts_with("gRPC C-core") => {
@@ -55,10 +55,12 @@ impl Program {
             _ if kind.starts_with("gRPC Node") => (Family::GrpcNode, kind.rsplit(' ').next()),
             _ => (Family::Other, None),
         };
+
         let version = version.and_then(|version| {
             let mut numbers = version.split('.');
             Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
         });
+
         Program {
             family,
             version: version.unwrap_or_default(),
@@ -101,6 +103,7 @@ impl Program {
             (Family::GrpcNode, Feature::OutlierDetection) => (1, 7),
             _ => return false,
         };
+
         self.version >= since
     }
 }
@@ -128,7 +131,7 @@ mod tests {
             ("gRPC Java", 0),
             ("xDS client", 0),
         ] {
-            let program = Program::of(kind);
+            let program = Program::from_kind(kind);
             let features = all.into_iter().filter(|feature| program.has(*feature));
             assert_eq!(features.collect::<Vec<_>>(), all[..count], "{kind}");
         }

@@ -30,7 +30,7 @@ pub(super) struct Report {
 #[derive(Debug)]
 pub(super) struct Target {
     latest: Arc<Published>,
-    /// Without a group.
+    /// The subject of these calls, with no group set.
     subject: Subject,
     /// The group of the cluster, unless it has ended.
     routed: Option<GroupName>,
@@ -64,18 +64,19 @@ impl Target {
 
     /// The subject of an instance of the group, and whether its successful calls are counted too.
     fn instance(&self, sub_zone: &str) -> Option<(Subject, bool)> {
-        let (view, id) = (&self.latest.present()?.view, names::instance(sub_zone)?);
-        let instance = view.instances.get(&id);
-        instance.filter(|instance| *instance.group() == self.group)?;
+        let view = &self.latest.present()?.view;
+        let id = names::instance(sub_zone)?;
+        if *view.instances.get(&id)?.group() != self.group {
+            return None;
+        }
+
         let is_split = view.effective_route().weights.only().is_none();
         let subject = Subject {
             instance: Some(id),
             ..self.subject(Some(self.group.clone()))
         };
-        Some((
-            subject,
-            is_split && view.instances.len() <= COUNTED_INSTANCES_MAX,
-        ))
+        let counts_successes = is_split && view.instances.len() <= COUNTED_INSTANCES_MAX;
+        Some((subject, counts_successes))
     }
 
     fn subject(&self, called: Called) -> Subject {
@@ -95,15 +96,19 @@ impl Report {
 
     /// Adds calls only to their instance, if the sub-zone names one.
     pub(super) fn add_to_instance(&mut self, target: &Target, sub_zone: &str, load: Load) {
-        if let Some((subject, has_all)) = target.instance(sub_zone) {
-            let of_instance = Load {
-                calls: if has_all { load.calls } else { load.faults() },
+        if let Some((subject, counts_successes)) = target.instance(sub_zone) {
+            let instance_load = Load {
+                calls: if counts_successes {
+                    load.calls
+                } else {
+                    load.faults()
+                },
                 errors: load.errors,
                 client_errors: load.client_errors,
                 redirects: load.redirects,
                 ..Load::default()
             };
-            self.add(subject, of_instance);
+            self.add(subject, instance_load);
         }
     }
 
@@ -139,7 +144,7 @@ impl Report {
         } else {
             self.add_unreachable(target, calls);
         }
-        self.add(subject, Load::of_status(Status::NO_INSTANCE, calls));
+        self.add(subject, Load::from_status(Status::NO_INSTANCE, calls));
     }
 
     pub(super) fn add_row(&mut self, target: &Target, method: &str, row: Row) {
@@ -153,11 +158,16 @@ impl Report {
         }
     }
 
-    /// After a fallback, Envoy has taken the response for one of the wrong release.
+    /// Adds samples, except after a fallback: Envoy has then taken the response for one of the
+    /// wrong release.
     pub(super) fn add_samples(&mut self, target: &Target, sampled: Sampled, responses: u64) {
         if target.routed.as_ref() == Some(&target.group) {
             let subject = target.subject(Some(target.group.clone()));
-            (self.loads.entry(subject).or_default().samples).add(sampled, responses);
+            self.loads
+                .entry(subject)
+                .or_default()
+                .samples
+                .add(sampled, responses);
         }
     }
 

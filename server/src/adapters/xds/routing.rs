@@ -44,7 +44,7 @@ pub enum Details {
     None,
     /// The method, the set of sticky users, the instance and the size.
     Methods,
-    /// Also samples of the responses.
+    /// The same as `Methods`, and also samples of the responses.
     Samples {
         canary: GroupName,
     },
@@ -52,7 +52,7 @@ pub enum Details {
 
 impl Details {
     /// `has_alarm`: the calls of the service fail, and `status` should name their methods.
-    pub(super) fn of(view: &ServiceView, has_alarm: bool) -> Details {
+    pub(super) fn new(view: &ServiceView, has_alarm: bool) -> Details {
         let is_split = view.effective_route().weights.only().is_none();
         match view.canary.clone() {
             Some(canary) if is_split => Details::Samples { canary },
@@ -81,27 +81,40 @@ impl Routing {
             }
             fit(clusters)
         };
+
         let by_name = |group: &GroupName| split(&[(group, 1)], Chosen::ByName);
 
-        let rules = (route.rules.iter())
+        let rules = route
+            .rules
+            .iter()
             .filter(|rule| !rule.fallback || is_ready(coverage, &rule.group))
             .map(|rule| (rule.condition.clone(), by_name(&rule.group)));
-        let buckets = (bucket_ranges(route, coverage).into_iter())
+        let buckets = bucket_ranges(route, coverage)
+            .into_iter()
             .map(|(range, group)| (range, split(&[(group, 1)], Chosen::ByWeight)));
-        let weights: Vec<_> = (coverage.groups.iter())
+        let weights: Vec<_> = coverage
+            .groups
+            .iter()
             .map(|group| match coverage.level {
                 Level::Nothing => (group.name, route.weights.get(group.name)),
                 _ => (group.name, group.weight),
             })
             .collect();
-        let group_names = (shares.keys().copied())
-            .filter(|_| has_group_names && view.group_of.is_none())
-            .filter_map(|group| Some((view.service.of_group(group)?, by_name(group))));
+        let group_names = if has_group_names && view.group_of.is_none() {
+            shares
+                .keys()
+                .copied()
+                .filter_map(|group| Some((view.service.of_group(group)?, by_name(group))))
+                .collect()
+        } else {
+            Vec::new()
+        };
+
         let routing = Routing {
             rules: rules.collect(),
             buckets: buckets.collect(),
             weights: split(&weights, Chosen::ByWeight),
-            group_names: group_names.collect(),
+            group_names,
             announced: Split::new(),
             details,
             clusters: BTreeSet::new(),
@@ -117,24 +130,33 @@ impl Routing {
 
     /// The clusters that can get calls. Buckets have the same clusters as the weights.
     fn called(&self) -> impl Iterator<Item = &String> {
-        let splits = (self.rules.iter().map(|(_, split)| split))
+        self.rules
+            .iter()
+            .map(|(_, split)| split)
             .chain(self.group_names.iter().map(|(_, split)| split))
-            .chain([&self.weights]);
-        splits.flatten().map(|(name, _)| name)
+            .chain([&self.weights])
+            .flatten()
+            .map(|(name, _)| name)
     }
 
     /// This routing, with the new clusters of `next` announced. `None` if `next` has none.
     pub(super) fn announcing(&self, next: &Routing) -> Option<Routing> {
         let called: BTreeSet<&String> = self.called().collect();
-        let new = next.clusters.iter().filter(|name| !called.contains(name));
-        let announced: Split = new.map(|name| (name.clone(), 1)).collect();
-        (!announced.is_empty()).then(|| {
-            Routing {
-                announced,
-                ..self.clone()
-            }
-            .with_clusters()
-        })
+        let announced: Split = next
+            .clusters
+            .iter()
+            .filter(|name| !called.contains(name))
+            .map(|name| (name.clone(), 1))
+            .collect();
+        if announced.is_empty() {
+            return None;
+        }
+
+        let routing = Routing {
+            announced,
+            ..self.clone()
+        };
+        Some(routing.with_clusters())
     }
 
     /// The earlier routing of a client that subscribes to these clusters. `None` if they do not
@@ -144,6 +166,7 @@ impl Routing {
         let weighted = clusters
             .iter()
             .find(|name| names::chosen(name) == Chosen::ByWeight);
+
         let mut routing = Routing {
             buckets: Vec::new(),
             weights: vec![(String::clone(weighted?), 1)],
@@ -152,12 +175,10 @@ impl Routing {
         routing
             .rules
             .retain(|(_, split)| split.iter().all(|(name, _)| clusters.contains(name)));
+
         let routing = routing.with_clusters();
-        routing
-            .clusters
-            .iter()
-            .eq(clusters.iter().copied())
-            .then_some(routing)
+        let is_complete = routing.clusters.iter().eq(clusters.iter().copied());
+        is_complete.then_some(routing)
     }
 
     /// The clusters that the route names.
@@ -168,8 +189,7 @@ impl Routing {
 
 /// Whether a group has an instance that counts as alive.
 fn is_ready(coverage: &Coverage<'_>, name: &GroupName) -> bool {
-    let mut groups = coverage.groups.iter();
-    let group = groups.find(|group| group.name == name);
+    let group = coverage.groups.iter().find(|group| group.name == name);
     group.is_some_and(|group| group.ready_capacity > 0 || group.weight > 0)
 }
 
@@ -181,27 +201,33 @@ fn bucket_ranges<'a>(
     route: &'a Route,
     coverage: &Coverage<'a>,
 ) -> Vec<(Range<u32>, &'a GroupName)> {
-    let mut active: Vec<(&GroupName, u32)> = (coverage.groups.iter())
+    let mut active: Vec<(&GroupName, u32)> = coverage
+        .groups
+        .iter()
         .filter(|group| group.weight > 0)
         .map(|group| (group.name, group.weight))
         .collect();
     if active.len() < 2 {
         return Vec::new();
     }
+
     if coverage.level != Level::Weighted {
         return divide(0..WHOLE, &active);
     }
+
     let order = &route.bucket_order;
     active.sort_by_key(|(group, _)| order.iter().position(|other| other == *group));
     let weight = |name: &GroupName| {
         let found = active.iter().find(|(group, _)| *group == name);
         found.map(|(_, weight)| *weight)
     };
-    let all: Vec<(&GroupName, u32)> = (order.iter())
+
+    let ordered: Vec<(&GroupName, u32)> = order
+        .iter()
         .map(|group| (group, weight(group).unwrap_or(route.weights.get(group))))
         .collect();
-    let ranges = divide(0..WHOLE, &all).into_iter();
-    ranges
+    divide(0..WHOLE, &ordered)
+        .into_iter()
         .flat_map(|(range, group)| match weight(group) {
             Some(_) => vec![(range, group)],
             None => divide(range, &active),
@@ -217,25 +243,32 @@ fn divide<'a>(
     let whole: u64 = groups.iter().map(|(_, weight)| u64::from(*weight)).sum();
     let length = u64::from(range.end - range.start);
     let at = |weight: u64| range.start + (length * weight / whole.max(1)) as u32;
+
+    let mut parts = Vec::new();
     let mut so_far = 0;
-    let parts = groups.iter().map(|&(group, weight)| {
+    for &(group, weight) in groups {
         let start = at(so_far);
         so_far += u64::from(weight);
-        (start..at(so_far), group)
-    });
-    parts.filter(|(part, _)| !part.is_empty()).collect()
+        let part = start..at(so_far);
+        if !part.is_empty() {
+            parts.push((part, group));
+        }
+    }
+    parts
 }
 
 /// Leaves out weights of 0, and scales the others so that their sum is a `u32`.
 fn fit(mut weights: Vec<(String, u64)>) -> Split {
     weights.retain(|(_, weight)| *weight > 0);
     weights.sort();
+
     let sum: u64 = weights.iter().map(|(_, weight)| weight).sum();
     let divisor = match sum / u64::from(u32::MAX) + 1 {
         1 => 1,
         // Half of the range, to leave room for weights that are raised to 1.
         divisor => divisor * 2,
     };
+
     let fitted = weights.into_iter().map(|(name, weight)| {
         let weight = u32::try_from(weight / divisor).unwrap_or(u32::MAX);
         (name, weight.max(1))
@@ -254,7 +287,7 @@ mod tests {
 
     /// Each range with its cluster.
     fn buckets(catalog: &Catalog) -> Vec<String> {
-        let snapshot = ServiceSnapshot::of(
+        let snapshot = ServiceSnapshot::new(
             &catalog.view(),
             Audience::default(),
             &Preferences::default(),

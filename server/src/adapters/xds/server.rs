@@ -34,6 +34,7 @@ use trimtab_tls::Identity;
 use super::call_stats::reader;
 use super::codec;
 use super::load_reports::LoadReports;
+use super::report::Report;
 use super::session::{Session, SharedState};
 use crate::adapters::xds::call_stats::config::{GATEWAY, PART_OF_HEADER};
 use crate::adapters::xds::snapshot_cache::SnapshotCache;
@@ -80,9 +81,11 @@ impl XdsServer {
     }
 
     pub(crate) async fn run(self, acceptor: Acceptor, parts: Parts) {
-        let (address, stop) = (self.address, parts.cluster.stop.clone());
+        let address = self.address;
+        let stop = parts.cluster.stop.clone();
         let mut bound = Some(self);
         stop.run_until_cancelled(caught_up(&parts)).await;
+
         while !stop.is_cancelled() {
             let opened = match bound.take() {
                 Some(bound) => Ok(bound),
@@ -99,6 +102,7 @@ impl XdsServer {
                     continue;
                 }
             }
+
             if parts.cluster.is_cut_off() && !stop.is_cancelled() {
                 info!(%address, "no leader: closed for {CLOSED_FOR:?}, so that xDS clients look for another replica");
                 let has_leader = parts
@@ -108,6 +112,7 @@ impl XdsServer {
                 stop.run_until_cancelled(timeout(CLOSED_FOR, has_leader))
                     .await;
             }
+
             stop.run_until_cancelled(until_serving(&parts, true)).await;
         }
     }
@@ -118,6 +123,7 @@ async fn caught_up(parts: &Parts) {
     if let Some(at) = parts.cluster.settles_at {
         sleep_until(at).await;
     }
+
     let mut status = parts.cluster.raft.status();
     if status.wait_for(|status| status.caught_up).await.is_err() {
         // Raft has stopped, and the replica is stopping.
@@ -127,8 +133,8 @@ async fn caught_up(parts: &Parts) {
 
 /// Waits until this replica can serve, or until it cannot.
 async fn until_serving(parts: &Parts, can_serve: bool) {
-    let is_so = |health: &Health| (health.serving == Serving::Yes) == can_serve;
-    parts.cluster.raft.wait_for_health(is_so).await;
+    let is_reached = |health: &Health| (health.serving == Serving::Yes) == can_serve;
+    parts.cluster.raft.wait_for_health(is_reached).await;
 }
 
 /// Waits until clients should connect to another replica: this one lost the leader, or has served
@@ -142,6 +148,7 @@ async fn should_close(parts: &Parts) {
         } else {
             handle.wait_for_health(Health::is_cut_off).await;
         }
+
         if parts.cluster.is_cut_off() && !parts.cluster.peers.ids().is_empty() {
             return;
         }
@@ -165,14 +172,17 @@ async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
             failing: parts.monitor.failing.subscribe(),
         },
     };
+
     let answer = service_fn(move |request: Request<axum::body::Body>| {
         let answered = service.answer(request.map(Body::new));
         ready(Ok(answered.unwrap_or_else(Status::into_http)))
     });
     let routes = Routes::from(Router::new().fallback_service(answer));
+
     let runtime = Handle::current();
     let server = acceptor.serve(listener, Port::Xds, routes, runtime, closing.clone());
     let mut server = tokio::spawn(server);
+
     tokio::select! {
         result = &mut server => {
             joined(result);
@@ -183,6 +193,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
         () = until_serving(parts, false) => {}
         () = parts.cluster.stop.cancelled() => {}
     }
+
     if !parts.cluster.stop.is_cancelled() {
         parts.callers.poller.closing_xds_port();
     }
@@ -202,7 +213,8 @@ struct Service {
 impl Service {
     /// Returns when a stream of this client must end.
     fn end_of_stream(&self, client: &ClientConnection) -> impl Future<Output = ()> + use<> {
-        let (closing, leaving) = (self.closing.clone(), client.leaving.clone());
+        let closing = self.closing.clone();
+        let leaving = client.leaving.clone();
         async move {
             tokio::select! {
                 () = closing.cancelled() => {}
@@ -217,39 +229,48 @@ impl Service {
         part_of: &str,
         export: &ExportMetricsServiceRequest,
     ) {
-        let (shared, now) = (&self.shared, self.shared.started.elapsed());
+        let shared = &self.shared;
+        let now = shared.started.elapsed();
         let latest = |service: &_| shared.views.latest(service);
         let report = reader::read(now, export, &mut shared.reports.hang_limits.lock(), latest);
+
         if client.is_gateway() && part_of == GATEWAY {
-            let origins = Vec::from_iter(report.origins.iter().map(|((host, service), calls)| {
-                let release = self.callers.release_at(*host);
-                (
-                    Source {
-                        is_verified: release.is_some(),
-                        release,
-                    },
-                    service,
-                    *calls,
-                )
-            }));
-            let origins = origins
-                .iter()
-                .map(|(source, service, calls)| (source, *service, *calls));
-            shared.reports.add_dependencies(now, origins);
+            self.count_origins(now, &report);
         } else {
             shared
                 .reports
                 .count_dependencies(now, &client.source_of_calls(part_of), &report.loads);
         }
+
         shared
             .reports
             .report(now, client.identity().map(Identity::as_str), report.loads);
         shared.callers.set_long_calls(now, report.in_flight);
     }
 
+    /// Counts the calls of a gateway as dependencies of the releases on the calling hosts.
+    fn count_origins(&self, now: Duration, report: &Report) {
+        let mut origins = Vec::with_capacity(report.origins.len());
+        for ((host, service), calls) in &report.origins {
+            let release = self.callers.release_at(*host);
+            let source = Source {
+                is_verified: release.is_some(),
+                release,
+            };
+            origins.push((source, service, *calls));
+        }
+
+        let dependencies = origins
+            .iter()
+            .map(|(source, service, calls)| (source, *service, *calls));
+        self.shared.reports.add_dependencies(now, dependencies);
+    }
+
     fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
-        let (shared, until) = (self.shared.clone(), self.end_of_stream(&client));
+        let client = ClientConnection::from_extensions(request.extensions())?;
+        let shared = self.shared.clone();
+        let until = self.end_of_stream(&client);
+
         let (head, body) = request.into_parts();
         match head.uri.path().rsplit('/').next() {
             Some("StreamAggregatedResources") => {
@@ -266,8 +287,9 @@ impl Service {
                 let part_of = head
                     .headers
                     .get(PART_OF_HEADER)
-                    .and_then(|value| value.to_str().ok());
-                let part_of = part_of.unwrap_or_default().to_owned();
+                    .and_then(|value| value.to_str().ok())
+                    .unwrap_or_default()
+                    .to_owned();
                 let done = codec::exports(body)
                     .take(1)
                     .map_ok(move |export| service.count(&client, &part_of, &export));

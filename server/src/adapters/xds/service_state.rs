@@ -37,7 +37,7 @@ pub(super) struct Route {
 }
 
 impl Route {
-    pub(super) fn of(snapshot: &ServiceSnapshot) -> Route {
+    pub(super) fn from_snapshot(snapshot: &ServiceSnapshot) -> Route {
         Route {
             routing: Arc::clone(&snapshot.routing),
             revision: snapshot.revision,
@@ -96,6 +96,7 @@ impl ServiceState {
     pub(super) fn update(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
         let snapshot = snapshot.filter(|snapshot| !snapshot.routing.weights.is_empty());
         self.is_known = true;
+
         let is_callable = |snapshot: &Option<Arc<ServiceSnapshot>>| {
             snapshot
                 .as_ref()
@@ -104,6 +105,7 @@ impl ServiceState {
         let is_final = self.has_reused_address(snapshot.as_deref())
             || self.forbids_a_group(snapshot.as_deref())
             || self.changes_rules(snapshot.as_deref());
+
         if is_callable(&snapshot) || !is_callable(&self.snapshot) || is_final {
             self.pending_outage = None;
             self.apply(now, snapshot);
@@ -147,6 +149,7 @@ impl ServiceState {
         for retained in self.retained.values_mut() {
             has_changed |= retained.sent_by.take_if(|until| now >= *until).is_some();
         }
+
         let is_over = |outage: &mut (Duration, _)| now >= outage.0 + OUTAGE_DELAY;
         if let Some((_, snapshot)) = self.pending_outage.take_if(is_over) {
             self.apply(now, snapshot);
@@ -175,16 +178,24 @@ impl ServiceState {
             .retained
             .values()
             .filter_map(|retained| retained.resource.as_ref());
-        let parts =
-            resources.map(|resource| resource.body.value.len() / Arc::strong_count(resource));
-        parts.map(|bytes| RETAINED_BYTES + bytes).sum()
+        resources
+            .map(|resource| {
+                RETAINED_BYTES + resource.body.value.len() / Arc::strong_count(resource)
+            })
+            .sum()
     }
 
     /// The policy of a cluster. A retained cluster keeps its last one.
     pub(super) fn policy(&self, cluster: &str) -> ClusterPolicy {
-        let offered = (self.snapshot.as_ref()).and_then(|snapshot| snapshot.clusters.get(cluster));
-        let retained = self.retained.get(cluster).map(|retained| retained.policy);
-        (retained.or(offered.map(|offered| offered.policy))).unwrap_or_default()
+        if let Some(retained) = self.retained.get(cluster) {
+            return retained.policy;
+        }
+
+        let offered = self
+            .snapshot
+            .as_ref()
+            .and_then(|snapshot| snapshot.clusters.get(cluster));
+        offered.map(|offered| offered.policy).unwrap_or_default()
     }
 
     /// Adds a cluster that the client got on another stream.
@@ -200,9 +211,13 @@ impl ServiceState {
 
     fn apply(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
         let has_reused_address = self.has_reused_address(snapshot.as_deref());
-        let next = snapshot.iter().flat_map(|snapshot| &snapshot.clusters);
-        let replaced = next.filter(|(name, next)| next.policy != self.policy(name));
-        let replaced: Vec<String> = replaced.map(|(name, _)| name.clone()).collect();
+        let replaced: Vec<String> = snapshot
+            .iter()
+            .flat_map(|snapshot| &snapshot.clusters)
+            .filter(|(name, next)| next.policy != self.policy(name))
+            .map(|(name, _)| name.clone())
+            .collect();
+
         let before = std::mem::replace(&mut self.snapshot, snapshot);
         let clusters = |snapshot: &Option<Arc<ServiceSnapshot>>| {
             let clusters = snapshot
@@ -213,8 +228,31 @@ impl ServiceState {
                 .map(|snapshot| snapshot.routing.clusters().clone());
             (clusters.collect::<Vec<String>>(), routed)
         };
+
         self.changes.any = true;
         self.changes.clusters |= clusters(&before) != clusters(&self.snapshot);
+
+        self.retain_clusters(now, before.as_deref());
+        let replaced = replaced
+            .into_iter()
+            .filter(|name| !self.retained.contains_key(name));
+        self.changes.replaced.extend(replaced);
+
+        // A client with `ignore_resource_deletion` would call the instances of a removed service
+        // for ever, also revoked ones.
+        if has_reused_address || self.snapshot.is_none() {
+            for (name, retained) in &mut self.retained {
+                if let Some(resource) = &mut retained.resource {
+                    *resource = Arc::new(resources::no_endpoints(name));
+                }
+            }
+        }
+
+        self.update_route_revisions();
+    }
+
+    /// Retains the callable clusters of the previous snapshot that the current one does not use.
+    fn retain_clusters(&mut self, now: Duration, previous: Option<&ServiceSnapshot>) {
         // Without callable endpoints, the newest route has empty clusters.
         let snapshot = self.snapshot.as_ref();
         let is_in_use = |name: &String| {
@@ -227,7 +265,11 @@ impl ServiceState {
             snapshot.is_some_and(|snapshot| is_callable(snapshot) || snapshot.routes_to(name))
         };
         self.retained.retain(|name, _| !is_in_use(name));
-        for (name, endpoints) in before.iter().flat_map(|snapshot| &snapshot.clusters) {
+
+        let Some(previous) = previous else {
+            return;
+        };
+        for (name, endpoints) in &previous.clusters {
             if endpoints.is_callable && !is_in_use(name) && self.retained.len() < RETAINED_MAX {
                 let retained = RetainedCluster {
                     resource: Some(Arc::clone(&endpoints.resource)),
@@ -237,21 +279,14 @@ impl ServiceState {
                 self.retained.insert(name.clone(), retained);
             }
         }
-        let replaced = replaced.into_iter();
-        (self.changes.replaced).extend(replaced.filter(|name| !self.retained.contains_key(name)));
-        // A client with `ignore_resource_deletion` would call the instances of a removed service
-        // for ever, also revoked ones.
-        if has_reused_address || self.snapshot.is_none() {
-            for (name, retained) in &mut self.retained {
-                if let Some(resource) = &mut retained.resource {
-                    *resource = Arc::new(resources::no_endpoints(name));
-                }
-            }
-        }
+    }
+
+    /// Gives the sent and the acknowledged route the newest revision, if their routing is current.
+    fn update_route_revisions(&mut self) {
         let Some(snapshot) = &self.snapshot else {
             return;
         };
-        // The sent and the acknowledged route are still current if their routing is.
+
         if let Some(last_sent) = &mut self.last_sent
             && last_sent.routing == snapshot.routing
         {
@@ -273,6 +308,7 @@ impl ServiceState {
     ) -> Option<Route> {
         let newest = self.snapshot.as_ref()?;
         let service = &newest.service;
+
         let (routing, revision) = match &self.last_sent {
             Some(sent) if routes.was_sent(service.as_str()) => {
                 (sent.routing.announcing(&newest.routing)?, sent.revision)
@@ -286,15 +322,18 @@ impl ServiceState {
                 (assumed.announcing(&newest.routing)?, 0)
             }
         };
+
         let routing = Arc::new(routing);
         Some(Route { routing, revision })
     }
 
     /// Whether the client has acknowledged this route, and no other one is on its way.
     pub(super) fn uses(&self, route: &Route) -> bool {
-        let both = [&self.last_sent, &self.acked];
-        both.iter()
-            .all(|own| own.as_ref().is_some_and(|own| own.routing == route.routing))
+        [&self.last_sent, &self.acked].into_iter().all(|known| {
+            known
+                .as_ref()
+                .is_some_and(|known| known.routing == route.routing)
+        })
     }
 
     /// Allows a route to be sent. Returns whether it changed.
@@ -309,10 +348,13 @@ impl ServiceState {
     /// Drops clusters that the client can no longer call: no route in use has them, and it does not
     /// subscribe to them. Returns whether there were any.
     pub(super) fn drop_unused(&mut self, is_named: impl Fn(&String) -> bool) -> bool {
-        let last_sent = self.last_sent.iter().chain(&self.acked);
-        let routes: Vec<&Route> = last_sent.chain(&self.sendable).collect();
-        let is_routed =
-            |cluster: &String| routes.iter().any(|snapshot| snapshot.routes_to(cluster));
+        let routes: Vec<&Route> = self
+            .last_sent
+            .iter()
+            .chain(&self.acked)
+            .chain(&self.sendable)
+            .collect();
+        let is_routed = |cluster: &String| routes.iter().any(|route| route.routes_to(cluster));
         // The client may use a route from its earlier stream, which is not known here.
         let has_older_route = |retained: &RetainedCluster| {
             !self.has_route && (self.is_called || retained.resource.is_none())
@@ -320,6 +362,7 @@ impl ServiceState {
         let may_call = |cluster: &String, retained: &RetainedCluster| {
             is_named(cluster) || is_routed(cluster) || has_older_route(retained)
         };
+
         let before = self.retained.len();
         self.retained
             .retain(|cluster, retained| may_call(cluster, retained));
@@ -336,17 +379,21 @@ impl ServiceState {
         let (Some(acked), Some(snapshot)) = (&self.acked, &self.snapshot) else {
             return 0;
         };
+
         let mut revision = acked.revision;
         for name in acked.routing.clusters() {
             if let Some(newest) = snapshot.clusters.get(name) {
                 endpoints.confirm(name, newest.resource.version, snapshot.revision);
             }
-            let sent = endpoints.accepted.get(name);
-            let Some(sent) = sent.filter(|_| clusters.has_accepted(name)) else {
+            if !clusters.has_accepted(name) {
+                return 0;
+            }
+            let Some(sent) = endpoints.accepted.get(name) else {
                 return 0;
             };
             revision = revision.min(sent.revision);
         }
+
         let others = snapshot.clusters.iter().filter(|(name, _)| {
             let retained = self.retained.get(*name);
             let is_given_up = retained.is_some_and(|retained| retained.sent_by.is_none());
@@ -358,6 +405,7 @@ impl ServiceState {
                 revision = revision.min(sent.revision);
             }
         }
+
         // If the client uses the current snapshot, confirm the pending one too. Then instances that
         // wait for their callers can leave before the delay is over.
         let pending_outage = self

@@ -60,7 +60,7 @@ pub(super) struct Session {
     stream: Stream,
     notifier: Arc<Notifier>,
     services: HashMap<ServiceName, Watched>,
-    /// For the services and resources of the stream.
+    /// The quota for the services and resources of the stream.
     permit: Permit,
     /// Services with host names, to be updated after each round of lookups.
     with_host_names: BTreeSet<ServiceName>,
@@ -147,6 +147,7 @@ impl Session {
                 }
             }
         }));
+
         stream::poll_fn(move |context| {
             let _keep = &refresh;
             let mut session = session.lock();
@@ -160,6 +161,7 @@ impl Session {
         if self.has_ended || self.error.is_some() || !self.notifier.has_more() {
             return;
         }
+
         let waker = self.waker.clone();
         if let Err(error) = self.read_changes(&mut Context::from_waker(&waker)) {
             self.release();
@@ -189,6 +191,7 @@ impl Session {
                 }
                 Poll::Ready(None) => return Ok(None),
             };
+
             self.stream
                 .handle_request(self.shared.started.elapsed(), request)?;
             self.count_subscriptions()?;
@@ -206,6 +209,7 @@ impl Session {
         if let (None, Some(client)) = (self.connection, self.stream.client()) {
             // Several processes can have the same node id.
             let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
+
             self.client
                 .add_use(|| format!("xDS client {} ({})", client.name, client.kind));
             let name = self.client.own_id(&client.name);
@@ -213,6 +217,7 @@ impl Session {
             let callers = &self.shared.callers;
             let kind = client.caller_kind(&name, host);
             let connection = callers.connect(id, name, kind);
+
             callers.set_details(
                 connection,
                 &client.zone,
@@ -220,6 +225,7 @@ impl Session {
             );
             self.connection = Some(connection);
         }
+
         if self.service_list.is_none() && self.stream.wants_registered() {
             self.service_list = Some(WatchStream::new(self.shared.views.service_list()));
         }
@@ -255,7 +261,8 @@ impl Session {
                 }
                 Action::Nack(service, reason) => {
                     let client = self.stream.client().map(|client| client.name.as_str());
-                    // `trimtab status` tells it. Clients could fill the log.
+                    // This is no warning, because clients could fill the log. `trimtab status`
+                    // shows the rejection.
                     debug!(%service, client, reason, "an xDS client rejected a response");
                     callers.refuse(connection, &service, reason);
                 }
@@ -263,8 +270,29 @@ impl Session {
         }
     }
 
-    /// Reads services that changed.
+    /// Reads all changes that concern this stream.
     fn read_changes(&mut self, context: &mut Context<'_>) -> Result<(), XdsError> {
+        self.poll_service_list(context)?;
+        self.poll_lookups(context);
+        self.poll_alarms(context);
+
+        // The work is limited, because services can change faster than their snapshots are built.
+        for _ in 0..CHANGES_PER_POLL {
+            let Some(service) = self.notifier.pop() else {
+                break;
+            };
+            self.read_service(service);
+        }
+        if self.notifier.has_more() {
+            context.waker().wake_by_ref();
+        }
+
+        self.run_actions();
+        self.count_subscriptions()
+    }
+
+    /// Passes a changed list of services to the stream.
+    fn poll_service_list(&mut self, context: &mut Context<'_>) -> Result<(), XdsError> {
         let service_list = self.service_list.as_mut().map(Pin::new);
         if service_list.is_some_and(|list| list.poll_next(context).is_ready()) {
             let views = &self.shared.views;
@@ -272,8 +300,10 @@ impl Session {
                 .stream
                 .client()
                 .and_then(|client| client.edge.namespace.as_ref());
-            let is_served = |service: &_| namespace.is_none_or(|own| views.allows(service, own));
+            let is_served =
+                |service: &_| namespace.is_none_or(|namespace| views.allows(service, namespace));
             let (served, others) = views.services().into_iter().partition(is_served);
+
             self.stream.exclude(&others);
             self.stream.set_registered(served)?;
             self.count_subscriptions()?;
@@ -281,58 +311,69 @@ impl Session {
             // The list may have changed again.
             context.waker().wake_by_ref();
         }
+        Ok(())
+    }
+
+    /// Marks the services with host names as changed after a round of lookups.
+    fn poll_lookups(&mut self, context: &mut Context<'_>) {
         while Pin::new(&mut self.lookups).poll_next(context).is_ready() {
-            let with_host_names = self
-                .with_host_names
-                .iter()
-                .filter_map(|name| self.services.get(name));
-            with_host_names.for_each(|watched| watched.subscription.notify());
+            for service in &self.with_host_names {
+                if let Some(watched) = self.services.get(service) {
+                    watched.subscription.notify();
+                }
+            }
         }
+    }
+
+    /// Marks the services whose alarm has begun or ended as changed, if the client is an Envoy.
+    fn poll_alarms(&mut self, context: &mut Context<'_>) {
         while self.stream.client().is_some_and(|client| client.is_envoy())
             && let Poll::Ready(Some(failing)) =
                 Pin::new(&mut self.failing_changes).poll_next(context)
         {
-            let changed = failing.symmetric_difference(&self.failing);
-            let changed = changed.filter_map(|name| self.services.get(name));
-            changed.for_each(|watched| watched.subscription.notify());
+            for service in failing.symmetric_difference(&self.failing) {
+                if let Some(watched) = self.services.get(service) {
+                    watched.subscription.notify();
+                }
+            }
             self.failing = failing;
         }
-        // Services can change faster than their snapshots are built.
-        for _ in 0..CHANGES_PER_POLL {
-            let Some(service) = self.notifier.pop() else {
-                break;
-            };
-            let (Some(watched), Some(client)) =
-                (self.services.get_mut(&service), self.stream.client())
-            else {
-                continue;
-            };
-            let (latest, now) = (watched.subscription.latest(), self.shared.started.elapsed());
-            let moment = (now, self.failing.contains(&service));
-            let has_names =
-                match (self.shared.snapshots).of(&latest, &watched.followed, client, moment) {
-                    CacheLookup::Ready {
-                        snapshot,
-                        has_names,
-                        expires,
-                    } => {
-                        watched.expires = expires;
-                        self.stream.update_service(now, &service, snapshot);
-                        has_names
-                    }
-                    CacheLookup::Pending => true,
-                };
-            if has_names {
-                self.with_host_names.insert(service)
-            } else {
-                self.with_host_names.remove(&service)
-            };
+    }
+
+    /// Passes the newest snapshot of a service to the stream.
+    fn read_service(&mut self, service: ServiceName) {
+        let Some(watched) = self.services.get_mut(&service) else {
+            return;
+        };
+        let Some(client) = self.stream.client() else {
+            return;
+        };
+
+        let latest = watched.subscription.latest();
+        let now = self.shared.started.elapsed();
+        let has_alarm = self.failing.contains(&service);
+        let lookup =
+            self.shared
+                .snapshots
+                .look_up(now, &latest, &watched.followed, client, has_alarm);
+
+        let has_names = match lookup {
+            CacheLookup::Ready {
+                snapshot,
+                has_names,
+                expires,
+            } => {
+                watched.expires = expires;
+                self.stream.update_service(now, &service, snapshot);
+                has_names
+            }
+            CacheLookup::Pending => true,
+        };
+        if has_names {
+            self.with_host_names.insert(service);
+        } else {
+            self.with_host_names.remove(&service);
         }
-        if self.notifier.has_more() {
-            context.waker().wake_by_ref();
-        }
-        self.run_actions();
-        self.count_subscriptions()
     }
 
     /// Marks the services whose snapshots have expired as changed, which wakes the task. Returns
@@ -354,11 +395,13 @@ impl Session {
         if let Some(error) = self.error.take() {
             return Err(error);
         }
+
         self.notifier.set_waker(context);
-        let Some(more) = self.handle_requests(context)? else {
+        let Some(has_more_requests) = self.handle_requests(context)? else {
             return Ok(Poll::Ready(None));
         };
         self.read_changes(context)?;
+
         loop {
             let now = self.shared.started.elapsed();
             let response = self.stream.next(now);
@@ -366,6 +409,7 @@ impl Session {
             if let Some(response) = response {
                 return Ok(Poll::Ready(Some(response)));
             }
+
             let expiry = self.expire_snapshots(now);
             let Some(due) = self.stream.due(now).into_iter().chain(expiry).min() else {
                 break;
@@ -375,7 +419,8 @@ impl Session {
                 break;
             }
         }
-        if more {
+
+        if has_more_requests {
             context.waker().wake_by_ref();
         }
         Ok(Poll::Pending)

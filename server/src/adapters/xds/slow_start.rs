@@ -34,7 +34,11 @@ struct Schedule(u64);
 impl SlowStart {
     /// Notes the instances that are new in a view. Ignores a view that is not newer.
     pub(super) fn follow(&mut self, next: &ServiceView, now: Duration) {
-        if (self.view.as_ref()).is_some_and(|view| view.revision >= next.revision) {
+        if self
+            .view
+            .as_ref()
+            .is_some_and(|view| view.revision >= next.revision)
+        {
             return;
         }
         if let Some(current) = self.view.replace(next.clone()) {
@@ -44,29 +48,34 @@ impl SlowStart {
 
     /// The step of each instance that does not have its full share yet.
     pub(super) fn steps_at(&self, view: &ServiceView, now: Duration) -> BTreeMap<InstanceId, u32> {
-        let schedule = Schedule::of(view);
-        let steps = (self.ready_since.iter()).map(|(id, since)| (id, schedule.step(*since, now)));
-        let rising = steps.filter(|(_, step)| *step < STEPS);
-        rising.map(|(id, step)| (id.clone(), step)).collect()
+        let schedule = Schedule::from_view(view);
+        self.ready_since
+            .iter()
+            .map(|(id, since)| (id, schedule.step(*since, now)))
+            .filter(|(_, step)| *step < STEPS)
+            .map(|(id, step)| (id.clone(), step))
+            .collect()
     }
 
     /// The time of the next step, if a share still rises.
     pub(super) fn next_step(&self, view: &ServiceView, now: Duration) -> Option<Duration> {
-        Schedule::of(view).next(self.last_ready?, now)
+        Schedule::from_view(view).next(self.last_ready?, now)
     }
 
     fn follow_instances(&mut self, current: &ServiceView, next: &ServiceView, now: Duration) {
-        let schedule = Schedule::of(current);
+        let schedule = Schedule::from_view(current);
         self.ready_since.retain(|id, since| {
             schedule.step(*since, now) < STEPS && next.instances.get(id).is_some()
         });
+
         if next.effective_route().policy.slow_start.as_millis() > 0 {
-            let ready =
-                (next.instances.iter()).filter(|instance| instance.status() == Status::Ready);
-            let new = ready.filter(|instance| !has_served(current, instance));
-            self.ready_since
-                .extend(new.map(|instance| (instance.id().clone(), now)));
+            for instance in next.instances.iter() {
+                if instance.status() == Status::Ready && !has_served(current, instance) {
+                    self.ready_since.insert(instance.id().clone(), now);
+                }
+            }
         }
+
         self.last_ready = self.ready_since.values().copied().max();
     }
 }
@@ -82,7 +91,7 @@ fn has_served(view: &ServiceView, instance: &Instance) -> bool {
 // === impl Schedule ===
 
 impl Schedule {
-    fn of(view: &ServiceView) -> Schedule {
+    fn from_view(view: &ServiceView) -> Schedule {
         Schedule(view.effective_route().policy.slow_start.as_millis() / u64::from(STEPS))
     }
 

@@ -85,20 +85,24 @@ struct GroupPart<'a> {
     group: &'a CoveredGroup<'a>,
     /// Whether it gets calls by the weights.
     is_weighted: bool,
-    /// Those that can be called.
+    /// The instances that can be called.
     members: Vec<Member<'a>>,
 }
 
 impl Audience {
     /// Only Envoy converts between the versions of HTTP.
     fn transport(self, instance: &Instance) -> Transport<'_> {
-        Transport {
-            identity: instance.tls_identity().filter(|_| self.has_certificate),
-            protocol: self
-                .is_envoy
-                .then(|| instance.metadata().protocol())
-                .flatten(),
-        }
+        let identity = if self.has_certificate {
+            instance.tls_identity()
+        } else {
+            None
+        };
+        let protocol = if self.is_envoy {
+            instance.metadata().protocol()
+        } else {
+            None
+        };
+        Transport { identity, protocol }
     }
 
     fn weighting(self, balancing: Balancing) -> Weighting {
@@ -125,10 +129,10 @@ impl ServiceSnapshot {
     /// to IP addresses.
     ///
     /// A cluster has one TLS setting and one protocol for all its endpoints. So a group has a
-    /// cluster for each transport of its instances.
-    /// Each gets the share of its capacity. So calls continue while a group moves to TLS. Clients
-    /// without a certificate try all instances without TLS.
-    pub fn of(
+    /// cluster for each transport of its instances, and each cluster gets the share of its
+    /// capacity. This keeps calls going while a group moves to TLS. Clients without a certificate
+    /// try all instances without TLS.
+    pub fn new(
         view: &ServiceView,
         audience: Audience,
         preferences: &Preferences<'_>,
@@ -137,21 +141,24 @@ impl ServiceSnapshot {
         let route = view.effective_route();
         let coverage = Coverage::among(view, |instance| find(instance.address()).is_some());
         let is_callable = coverage.level != Level::Nothing;
+
         let mut groups: BTreeMap<&GroupName, BTreeMap<Transport<'_>, Vec<Member<'_>>>> =
             BTreeMap::new();
         let mut zones: BTreeMap<&GroupName, BTreeSet<&str>> = BTreeMap::new();
         for instance in view.instances.iter() {
             let zone = instance.zone().as_str();
             zones.entry(instance.group()).or_default().insert(zone);
-            let of_group = groups.entry(instance.group()).or_default();
-            of_group.entry(audience.transport(instance)).or_default();
+            let transports = groups.entry(instance.group()).or_default();
+            transports.entry(audience.transport(instance)).or_default();
         }
+
         // With one cluster for each group, the weights are those of the groups.
-        let whole = if groups.values().any(|of_group| of_group.len() > 1) {
+        let whole = if groups.values().any(|transports| transports.len() > 1) {
             SHARE_PRECISION
         } else {
             1
         };
+
         let mut shares = Shares::new();
         let mut by_transport: BTreeMap<Transport<'_>, Vec<GroupPart<'_>>> = BTreeMap::new();
         for group in &coverage.groups {
@@ -161,26 +168,27 @@ impl ServiceSnapshot {
             } else {
                 route.weights.get(group.name)
             };
+
             let mut parts = groups.remove(group.name).unwrap_or_default();
             if parts.is_empty() && (weight > 0 || route.rules.names(group.name)) {
                 parts.insert(Transport::default(), Vec::new());
             }
+
             let is_named = audience.reports_instances(view, group);
             for instance in &group.members {
                 let part = parts.entry(audience.transport(instance)).or_default();
                 let step = preferences.steps.get(instance.id()).copied();
-                let member = member(group, instance, is_named, step, &find);
-                let has_host_name = audience.is_envoy;
-                part.extend(member.map(|member| Member {
-                    has_host_name,
-                    ..member
-                }));
+                if let Some(mut member) = member(group, instance, is_named, step, &find) {
+                    member.has_host_name = audience.is_envoy;
+                    part.push(member);
+                }
             }
-            let all: u64 = parts.values().map(|members| capacity(members)).sum();
+
+            let total: u64 = parts.values().map(|members| capacity(members)).sum();
             for (transport, members) in parts {
-                let share = match all {
+                let share = match total {
                     0 => whole,
-                    all => (whole * capacity(&members)).div_ceil(all),
+                    total => (whole * capacity(&members)).div_ceil(total),
                 };
                 shares
                     .entry(group.name)
@@ -193,12 +201,14 @@ impl ServiceSnapshot {
                 });
             }
         }
+
         let details = if audience.is_envoy {
-            Details::of(view, preferences.has_alarm)
+            Details::new(view, preferences.has_alarm)
         } else {
             Details::None
         };
         let routing = Routing::new(view, &coverage, &shares, audience.has_group_names, details);
+
         let weighting = audience.weighting(route.policy.balancing);
         let mut clusters = BTreeMap::new();
         for (transport, parts) in by_transport {
@@ -219,10 +229,12 @@ impl ServiceSnapshot {
                         },
                     );
                 };
+
                 let mut tiers = match preferences.zone.zip(zones.get(part.group.name)) {
-                    Some((own, zones)) => zone_preference::tiers(part.members, own, zones),
+                    Some((zone, zones)) => zone_preference::tiers(part.members, zone, zones),
                     None => vec![part.members],
                 };
+
                 // An Envoy may have this cluster from an earlier route.
                 let by_name = name(Chosen::ByName);
                 if audience.is_envoy || routing.clusters().contains(&by_name) {
@@ -235,8 +247,11 @@ impl ServiceSnapshot {
                 add(name(Chosen::ByWeight), &tiers);
             }
         }
-        let (forbidden, allowed): (Vec<_>, Vec<_>) =
-            (coverage.groups.iter()).partition(|group| group.level == Level::Nothing);
+
+        let (forbidden, allowed): (Vec<_>, Vec<_>) = coverage
+            .groups
+            .iter()
+            .partition(|group| group.level == Level::Nothing);
         let usable = allowed.iter().filter(|group| !group.members.is_empty());
         ServiceSnapshot {
             usable: usable.map(|group| group.name.clone()).collect(),
@@ -294,13 +309,17 @@ fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Membe
     if weighted.len() * instances > FALLBACK_ENDPOINTS_MAX {
         return Vec::new();
     }
+
     weighted.sort_by_key(|part| Reverse(part.group.weight));
     let without_weight = |level: Level| {
-        let of_level = parts
+        parts
             .iter()
-            .filter(move |part| part.group.weight == 0 && part.group.level == level);
-        of_level.flat_map(|part| &part.members).copied().collect()
+            .filter(|part| part.group.weight == 0 && part.group.level == level)
+            .flat_map(|part| &part.members)
+            .copied()
+            .collect()
     };
+
     let levels: &[Level] = if trusts_suspect {
         &[Level::Standby, Level::Dark, Level::Retiring, Level::Remote]
     } else {
@@ -317,13 +336,18 @@ fn first_of_others<'a>(
     group: &GroupName,
     mut count: usize,
 ) -> Vec<Vec<Member<'a>>> {
-    let tiers = tiers.iter().map(|tier| {
-        let others = tier.iter().filter(|member| member.group != group.as_str());
-        let others: Vec<_> = others.take(count).copied().collect();
+    let mut kept = Vec::with_capacity(tiers.len());
+    for tier in tiers {
+        let others: Vec<_> = tier
+            .iter()
+            .filter(|member| member.group != group.as_str())
+            .take(count)
+            .copied()
+            .collect();
         count -= others.len();
-        others
-    });
-    tiers.collect()
+        kept.push(others);
+    }
+    kept
 }
 
 #[cfg(test)]
@@ -336,7 +360,7 @@ mod tests {
     use crate::callers::views::fallback::testing::Catalog;
 
     fn numeric(view: &ServiceView) -> ServiceSnapshot {
-        ServiceSnapshot::of(
+        ServiceSnapshot::new(
             view,
             Audience::default(),
             &Preferences::default(),
@@ -423,7 +447,7 @@ mod tests {
                 is_envoy,
                 ..Audience::default()
             };
-            let snapshot = ServiceSnapshot::of(
+            let snapshot = ServiceSnapshot::new(
                 &catalog.view(),
                 audience,
                 &Preferences::default(),
@@ -498,7 +522,7 @@ mod tests {
             has_certificate: true,
             ..Audience::default()
         };
-        let snapshot = ServiceSnapshot::of(
+        let snapshot = ServiceSnapshot::new(
             &catalog.view(),
             audience,
             &Preferences::default(),

@@ -34,8 +34,10 @@ pub(super) struct SnapshotCache {
 #[derive(Debug, Default)]
 pub(super) struct FollowedService {
     slow_start: SlowStart,
-    /// The zones of the instances, and the revision of their view.
-    zones: (u64, BTreeSet<String>),
+    /// The zones of the instances.
+    zones: BTreeSet<String>,
+    /// The revision of the view that `zones` is from.
+    zones_revision: u64,
 }
 
 /// A snapshot and the lookups it is based on.
@@ -80,12 +82,13 @@ impl SnapshotCache {
 
     /// Returns the snapshot of a view for a client. Clients of one kind and zone share it.
     /// `has_alarm` must be false for other clients than Envoy.
-    pub(super) fn of(
+    pub(super) fn look_up(
         &self,
+        now: Duration,
         published: &Published,
         followed: &Mutex<FollowedService>,
         client: &ClientInfo,
-        (now, has_alarm): (Duration, bool),
+        has_alarm: bool,
     ) -> CacheLookup {
         let Some(view) = published.present().map(|present| &present.view) else {
             *followed.lock() = FollowedService::default();
@@ -95,24 +98,28 @@ impl SnapshotCache {
                 expires: None,
             };
         };
+
         let audience = Audience {
             has_certificate: client.certificates.is_some(),
             is_envoy: client.is_envoy(),
             has_group_names: client.edge.has_group_names,
             has_ring_hash: client.program.has(Feature::RingHash),
         };
+
         let (zone, expires) = {
             let mut followed = followed.lock();
             followed.slow_start.follow(view, now);
             let zone = followed.preferred_zone(view, &client.zone);
             (zone, followed.slow_start.next_step(view, now))
         };
+
         // The lock makes other streams wait instead of building the same snapshot.
         let key = (view.service.clone(), audience, zone.map(str::to_owned));
         let mut known = self.known.entry(key).or_default();
         let round = self.hosts.round(&view.service);
         let is_old = known.round.is_some_and(|made_in| made_in != round)
-            || (known.expires, known.has_alarm) != (expires, has_alarm);
+            || known.expires != expires
+            || known.has_alarm != has_alarm;
         let is_same =
             |snapshot: &Arc<ServiceSnapshot>| snapshot.revision == view.revision.0 && !is_old;
         if let Some(snapshot) = known.snapshot.upgrade().filter(is_same) {
@@ -122,14 +129,16 @@ impl SnapshotCache {
                 expires,
             };
         }
-        let (has_names, is_complete) = (Cell::new(false), Cell::new(true));
+
+        let has_names = Cell::new(false);
+        let is_complete = Cell::new(true);
         let steps = followed.lock().slow_start.steps_at(view, now);
         let preferences = Preferences {
             zone,
             steps,
             has_alarm,
         };
-        let snapshot = ServiceSnapshot::of(view, audience, &preferences, |address| {
+        let snapshot = ServiceSnapshot::new(view, audience, &preferences, |address| {
             let (found, is_name) = self.hosts.find(&view.service, address);
             has_names.set(has_names.get() || is_name);
             match found {
@@ -141,12 +150,14 @@ impl SnapshotCache {
                 }
             }
         });
+
         if has_names.get() {
             self.hosts.drop_unused(view);
         }
         if !is_complete.get() {
             return CacheLookup::Pending;
         }
+
         let snapshot = Arc::new(snapshot);
         *known = CachedSnapshot {
             snapshot: Arc::downgrade(&snapshot),
@@ -173,22 +184,25 @@ impl SnapshotCache {
 impl FollowedService {
     /// The zone that a client prefers. A client chooses its zone, so all zones without instances
     /// count as one.
-    fn preferred_zone<'a>(&mut self, view: &ServiceView, own: &'a str) -> Option<&'a str> {
-        if own.is_empty() || !view.effective_route().policy.prefer_zone {
+    fn preferred_zone<'a>(&mut self, view: &ServiceView, client_zone: &'a str) -> Option<&'a str> {
+        if client_zone.is_empty() || !view.effective_route().policy.prefer_zone {
             return None;
         }
-        if self.zones.0 != view.revision.0 {
-            let zones = view
+
+        if self.zones_revision != view.revision.0 {
+            let zones: BTreeSet<&str> = view
                 .instances
                 .iter()
-                .map(|instance| instance.zone().as_str());
-            let zones = BTreeSet::from_iter(zones).into_iter().map(str::to_owned);
-            self.zones = (view.revision.0, zones.collect());
+                .map(|instance| instance.zone().as_str())
+                .collect();
+            self.zones = zones.into_iter().map(str::to_owned).collect();
+            self.zones_revision = view.revision.0;
         }
-        Some(if self.zones.1.contains(own) {
-            own
+
+        if self.zones.contains(client_zone) {
+            Some(client_zone)
         } else {
-            ELSEWHERE
-        })
+            Some(ELSEWHERE)
+        }
     }
 }

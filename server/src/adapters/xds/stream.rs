@@ -90,22 +90,26 @@ impl Stream {
     ) -> Result<(), XdsError> {
         if self.client.is_none() {
             let node = request.node.take().unwrap_or_default();
-            self.client = Some(ClientInfo::of(node)?);
+            self.client = Some(ClientInfo::from_node(node)?);
         }
-        let Some(kind) = Type::of(&request.type_url) else {
+
+        let Some(kind) = Type::from_url(&request.type_url) else {
             return Ok(());
         };
+
         let is_first = self.subscription(kind).requested_at.is_none();
         let subscription = &mut self.subscriptions[kind as usize];
         let (has_new_names, ack) = subscription.handle_request(kind, now, request)?;
         if has_new_names {
             self.update_services()?;
         }
+
         match ack {
             Some(ack) => self.handle_ack(kind, ack),
             None if !has_new_names => return Ok(()),
             None => {}
         }
+
         if kind == Type::Endpoints && is_first {
             self.retain_unknown();
         }
@@ -131,31 +135,27 @@ impl Stream {
     /// Sets the registered services.
     pub fn set_registered(&mut self, services: BTreeSet<ServiceName>) -> Result<(), XdsError> {
         // Keep services that have just ended until their clusters are no longer used.
-        let there = self
-            .services
-            .iter()
-            .filter(|(_, state)| state.snapshot.is_some());
-        let there = there.map(|(service, _)| service.clone());
-        let there: Vec<ServiceName> = there
-            .filter(|service| self.registered.contains(service))
-            .collect();
-        self.registered = there.into_iter().collect();
-        // Otherwise one more service would end the stream, and the client would keep its last
-        // routes for ever.
+        self.registered.retain(|service| {
+            self.services
+                .get(service)
+                .is_some_and(|state| state.snapshot.is_some())
+        });
+
+        // Services above the limit are left out. Otherwise one more service would end the stream,
+        // and the client would keep its last routes for ever.
         let room = SERVICES_MAX.saturating_sub(self.registered.len());
         let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
-        // Once, when the last permit is taken.
+        // The warning is logged only when the last room is taken, so that it does not repeat.
         if new.len() > room && room > 0 && self.wants_edge() {
-            let (services, client) = (
-                services.len(),
-                self.client.as_ref().map(|client| &client.name),
-            );
+            let services = services.len();
+            let client = self.client.as_ref().map(|client| &client.name);
             warn!(
                 services,
                 ?client,
                 "an Envoy gets routes to 1,024 services only: name them in trimtab.services of its node metadata"
             );
         }
+
         self.registered.extend(new.into_iter().take(room));
         self.update_services()?;
         self.advance();
@@ -208,8 +208,11 @@ impl Stream {
         let delays = Type::ALL
             .into_iter()
             .filter_map(|kind| self.delayed_until(kind));
-        let all = services.chain(answers).chain(delays);
-        all.filter(|at| *at > now).min()
+        services
+            .chain(answers)
+            .chain(delays)
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// The next response, if there is an update.
@@ -220,10 +223,15 @@ impl Stream {
         if self.keeps_previous_view(now) {
             return None;
         }
-        let passed = self.services.values_mut().map(|state| state.expire(now));
-        if passed.fold(false, |any, has_passed| any | has_passed) {
+
+        let mut has_expired = false;
+        for state in self.services.values_mut() {
+            has_expired |= state.expire(now);
+        }
+        if has_expired {
             self.advance();
         }
+
         if self.services.values().any(|state| !state.is_known) {
             return None;
         }
@@ -271,6 +279,7 @@ impl Stream {
             let services = self.subscription(kind).services.iter();
             wanted.extend(services.map(|service| (service.clone(), false)));
         }
+
         if self.wants_edge() {
             let edge = self.client.as_ref().map(|client| &client.edge);
             let listens = self.subscription(Type::Listener).is_wildcard
@@ -282,10 +291,12 @@ impl Stream {
                     .map(|service| (service.clone(), is_called)),
             );
         }
+
         for kind in [Type::Listener, Type::Route] {
             let services = self.subscription(kind).services.iter();
             wanted.extend(services.map(|service| (service.clone(), true)));
         }
+
         if wanted.len() > SERVICES_MAX {
             return Err(XdsError::TooMany {
                 what: "services",
@@ -293,6 +304,7 @@ impl Stream {
                 hint: "for Envoy, name the services in trimtab.services of its node metadata",
             });
         }
+
         let actions = &mut self.actions;
         self.services.retain(|service, _| {
             let stays = wanted.contains_key(service);
@@ -301,6 +313,7 @@ impl Stream {
             }
             stays
         });
+
         for (service, is_called) in wanted {
             let state = self.services.entry(service.clone()).or_insert_with(|| {
                 actions.push(Action::Watch(service.clone()));
@@ -320,12 +333,14 @@ impl Stream {
         if !endpoints.is_resumed || !self.subscription(Type::Cluster).is_wildcard {
             return;
         }
+
         for name in &endpoints.names {
             let state = names::group(name).and_then(|(service, _)| self.services.get_mut(&service));
             if let Some(state) = state {
                 state.retain_unknown(name);
             }
         }
+
         self.subscriptions[Type::Cluster as usize].is_due = true;
     }
 
@@ -340,26 +355,24 @@ impl Stream {
                 }
             }
         }
-        let refused: BTreeSet<ServiceName> = ack
-            .refused
-            .iter()
-            .flat_map(|name| match kind {
-                Type::Cluster | Type::Endpoints => names::group(name)
-                    .map(|parsed| parsed.0)
-                    .into_iter()
-                    .collect(),
-                Type::Listener | Type::Route => self.routed_by(name),
-            })
-            .collect();
-        for service in refused.iter().filter(|_| kind == Type::Route) {
-            if let Some(state) = self.services.get_mut(service) {
+
+        let mut refused = BTreeSet::new();
+        for name in &ack.refused {
+            match kind {
+                Type::Cluster | Type::Endpoints => refused.extend(names::named_by(kind, name)),
+                Type::Listener | Type::Route => refused.extend(self.routed_by(name)),
+            }
+        }
+
+        for service in refused {
+            if kind == Type::Route
+                && let Some(state) = self.services.get_mut(&service)
+            {
                 // The client keeps its route. An announcement must not repeat the rejected one.
                 state.last_sent = state.acked.clone();
             }
+            self.actions.push(Action::Nack(service, ack.reason.clone()));
         }
-        let refusals = refused.into_iter();
-        self.actions
-            .extend(refusals.map(|service| Action::Nack(service, ack.reason.clone())));
     }
 
     /// The services that use a route or listener.
@@ -385,7 +398,8 @@ impl Stream {
                 endpoints.resend(name);
             }
             listeners.is_due |= changes.clusters;
-            let is_there = |snapshot: &ServiceSnapshot| {
+
+            let is_accepted = |snapshot: &ServiceSnapshot| {
                 snapshot.routing.clusters().iter().all(|name| {
                     let is_empty = !snapshot
                         .clusters
@@ -396,19 +410,26 @@ impl Stream {
                         && has_endpoints.is_some_and(|has_endpoints| has_endpoints || is_empty)
                 })
             };
-            let announcement = announces.then(|| state.announcement(routes, endpoints));
+
+            let announcement = if announces {
+                state.announcement(routes, endpoints)
+            } else {
+                None
+            };
             let newest = state.snapshot.as_deref();
-            let has_clusters = || newest.is_none_or(is_there);
-            let route = match announcement.flatten() {
+            let has_clusters = || newest.is_none_or(is_accepted);
+            let route = match announcement {
                 Some(route) if !(state.uses(&route) && has_clusters()) => Some(route),
                 None if clusters.is_wildcard && !has_clusters() => state.sendable.clone(),
-                _ => newest.map(Route::of),
+                _ => newest.map(Route::from_snapshot),
             };
             routes.is_due |= state.release_route(route);
+
             if state.drop_unused(|name| clusters.names.contains(name)) {
                 clusters.is_due = true;
                 endpoints.is_due = true;
             }
+
             let revision = state.acked_revision(clusters, endpoints);
             if state.is_called && revision > state.confirmed {
                 state.confirmed = revision;
@@ -420,12 +441,17 @@ impl Stream {
     /// Until when responses of this type are delayed.
     fn delayed_until(&self, kind: Type) -> Option<Duration> {
         let subscription = self.subscription(kind);
-        let requested_at = subscription.requested_at.filter(|_| subscription.is_due)?;
+        if !subscription.is_due {
+            return None;
+        }
+        let requested_at = subscription.requested_at?;
+
         let needs_names = match kind {
             Type::Cluster => subscription.is_wildcard,
             Type::Route => self.needs_announcement(),
             Type::Endpoints | Type::Listener => false,
         };
+
         match kind {
             _ if needs_names && subscription.is_resumed => {
                 let is_named = self.subscription(Type::Endpoints).requested_at.is_some();
@@ -435,13 +461,12 @@ impl Stream {
                 if subscription.names.contains(EDGE_ROUTE)
                     && !subscription.was_sent(EDGE_ROUTE) =>
             {
-                let edge = self
+                let is_waiting = self
                     .edge()
                     .iter()
-                    .filter_map(|service| self.services.get(service));
-                let mut waiting =
-                    edge.filter(|state| state.snapshot.is_some() && state.sendable.is_none());
-                waiting.next().map(|_| requested_at + CLUSTERS_WITHIN)
+                    .filter_map(|service| self.services.get(service))
+                    .any(|state| state.snapshot.is_some() && state.sendable.is_none());
+                is_waiting.then(|| requested_at + CLUSTERS_WITHIN)
             }
             _ => None,
         }
@@ -452,12 +477,14 @@ impl Stream {
         if is_held || !self.subscription(kind).is_ready(now) {
             return None;
         }
+
         let contents = match kind {
             Type::Cluster => self.clusters(),
             Type::Endpoints => self.endpoints(),
             Type::Listener => self.listeners(),
             Type::Route => self.routes(),
         };
+
         if kind == Type::Cluster && self.subscription(kind).is_wildcard {
             // A client that dropped a cluster also dropped its endpoints. Envoy also waits for the
             // endpoints of a cluster that has changed. So they must be sent again.
@@ -468,6 +495,7 @@ impl Stream {
                 }
             }
         }
+
         let response = self.subscriptions[kind as usize].respond(kind, now, contents);
         if kind == Type::Route && response.is_some() {
             self.record_sent_routes();
@@ -479,7 +507,7 @@ impl Stream {
     fn record_sent_routes(&mut self) {
         for state in self.services.values_mut().filter(|state| state.is_called) {
             state.last_sent = state.sendable.clone().map(|route| match &state.snapshot {
-                Some(newest) if newest.routing == route.routing => Route::of(newest),
+                Some(newest) if newest.routing == route.routing => Route::from_snapshot(newest),
                 _ => route,
             });
         }

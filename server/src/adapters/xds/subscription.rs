@@ -42,7 +42,7 @@ pub(super) struct SentVersion {
     pub(super) version: u64,
     /// The latest revision of the service with this version.
     pub(super) revision: u64,
-    /// For endpoints: whether there are any.
+    /// Whether a cluster has own instances to call. Only its endpoints can have `false` here.
     pub(super) is_callable: bool,
 }
 
@@ -74,7 +74,7 @@ struct Pending {
 
 #[derive(Debug, Default)]
 pub(super) struct TypeSubscription {
-    /// Subscribed to all resources (wildcard).
+    /// Whether the client has subscribed to all resources of this type.
     pub(super) is_wildcard: bool,
     pub(super) names: BTreeSet<String>,
     /// The services in `names`.
@@ -113,10 +113,11 @@ impl TypeSubscription {
             self.requested_at = Some(now);
             self.is_resumed = !request.version_info.is_empty();
         }
+
         let answered = self
             .pending
             .take_if(|pending| pending.nonce == request.response_nonce);
-        // Any other request has no effect, so it costs nothing.
+        // A request that neither changes the names nor answers a response causes no work.
         self.is_due |= has_new_names || answered.is_some();
         let ack = answered.map(|response| {
             self.record_ack(
@@ -137,22 +138,30 @@ impl TypeSubscription {
                 hint: "open another one",
             });
         }
+
         // No names mean a wildcard, unless the client named some before.
         let is_first = self.requested_at.is_none();
         let never_named = is_first || self.is_wildcard;
         let is_wildcard = kind.is_full_state()
             && (names.is_empty() && never_named || names.iter().any(|name| name == "*"));
         let names = names.into_iter().filter(|name| name != "*").collect();
-        if !is_first && (is_wildcard, &names) == (self.is_wildcard, &self.names) {
+        if !is_first && is_wildcard == self.is_wildcard && names == self.names {
             return Ok(false);
         }
-        (self.is_wildcard, self.names) = (is_wildcard, names);
-        let services = self.names.iter();
-        self.services = services
+
+        self.is_wildcard = is_wildcard;
+        self.names = names;
+        self.services = self
+            .names
+            .iter()
             .filter_map(|name| names::named_by(kind, name))
             .collect();
-        let counts = self.names.iter().map(|name| 1 + name.len() / NAME_BYTES);
-        self.count = counts.sum();
+        self.count = self
+            .names
+            .iter()
+            .map(|name| 1 + name.len() / NAME_BYTES)
+            .sum();
+
         if !self.is_wildcard {
             // A client that unsubscribes drops the resource.
             let names = &self.names;
@@ -162,6 +171,7 @@ impl TypeSubscription {
                 pending.versions.retain(|name, _| names.contains(name));
             }
         }
+
         Ok(true)
     }
 
@@ -169,16 +179,24 @@ impl TypeSubscription {
         let mut ack = AckResult::default();
         let is_refused = reason.is_some();
         ack.reason = reason.unwrap_or_default();
+
         // Clients accept valid resources of a response and name the others in the error.
-        let said: HashSet<&str> = words(&ack.reason).take(REASON_WORDS_MAX).collect();
-        let named = |name: &String| words(name).next().is_some_and(|word| said.contains(word));
-        let names_some = response.versions.keys().any(named);
+        let reason_words: HashSet<&str> = words(&ack.reason).take(REASON_WORDS_MAX).collect();
+        let is_named = |name: &String| {
+            words(name)
+                .next()
+                .is_some_and(|word| reason_words.contains(word))
+        };
+        let names_some = response.versions.keys().any(is_named);
         let (refused, accepted) = response
             .versions
             .into_iter()
-            .partition::<BTreeMap<_, _>, _>(|(name, _)| is_refused && (!names_some || named(name)));
+            .partition::<BTreeMap<_, _>, _>(|(name, _)| {
+                is_refused && (!names_some || is_named(name))
+            });
         ack.refused = refused.into_keys().collect();
         ack.reason = shortened(&ack.reason, REASON_BYTES_MAX);
+
         if kind.is_full_state() {
             let refused = &ack.refused;
             self.accepted
@@ -188,14 +206,16 @@ impl TypeSubscription {
             ack.accepted.push(name.clone());
             self.accepted.insert(name, sent);
         }
+
         ack
     }
 
     /// Updates the revision of an acknowledged version that is still current.
     pub(super) fn confirm(&mut self, name: &str, version: u64, revision: u64) {
-        let is_last = self.last_version(name) == Some(version);
-        let acked = self.accepted.get_mut(name).filter(|_| is_last);
-        if let Some(acked) = acked.filter(|acked| acked.version == version) {
+        if self.last_version(name) == Some(version)
+            && let Some(acked) = self.accepted.get_mut(name)
+            && acked.version == version
+        {
             acked.revision = revision;
         }
     }
@@ -223,8 +243,8 @@ impl TypeSubscription {
         self.last_sent.get(name)?.as_ref().map(|sent| sent.version)
     }
 
-    /// Whether the client acknowledged the last sent version. The value says whether the resource
-    /// has endpoints.
+    /// Whether both the last sent and the last acknowledged version have endpoints. `None` if the
+    /// resource was not sent, or if no version of it was acknowledged.
     pub(super) fn has_endpoints(&self, name: &str) -> Option<bool> {
         let last = self.last_sent.get(name)?.as_ref()?;
         let acked = self.accepted.get(name)?;
@@ -239,8 +259,10 @@ impl TypeSubscription {
 
     /// When the next response is sent without an ack of the last one.
     pub(super) fn ack_deadline(&self) -> Option<Duration> {
-        let pending = self.pending.as_ref().filter(|_| self.is_due)?;
-        Some(pending.since + ACK_TIMEOUT)
+        if !self.is_due {
+            return None;
+        }
+        Some(self.pending.as_ref()?.since + ACK_TIMEOUT)
     }
 
     /// Builds a response with all updates, if there are any.
@@ -259,11 +281,12 @@ impl TypeSubscription {
         };
         let is_whole = kind.is_full_state();
         let is_gone = |name: &String| !contents.contains_key(name);
-        let is_news = contents.iter().any(is_new)
+        let has_updates = contents.iter().any(is_new)
             || is_whole && (!self.has_responded || self.last_sent.keys().any(is_gone));
-        if !is_news {
+        if !has_updates {
             return None;
         }
+
         let mut response = DiscoveryResponse {
             type_url: kind.url().to_owned(),
             ..DiscoveryResponse::default()
@@ -275,8 +298,9 @@ impl TypeSubscription {
             std::mem::take(&mut self.last_sent)
         };
         let mut bytes = 0;
-        // Otherwise a large service that changes all the time would be sent again and again, and
-        // later ones never.
+
+        // The response starts where the last one ended. Otherwise a large service that changes all
+        // the time would be sent again and again, and later ones never.
         let left_over = self.left_over.take();
         let first = left_over.map(|name| contents.split_off(&name));
         for (name, content) in first.unwrap_or_default().into_iter().chain(contents) {
@@ -303,6 +327,7 @@ impl TypeSubscription {
                 Content::Unknown | Content::Unchanged => {}
             }
         }
+
         self.last_sent = last_sent;
         self.has_responded = true;
         self.responses += 1;
@@ -345,10 +370,10 @@ fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
 /// its first part.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     let is_part = |character: char| character.is_ascii_alphanumeric() || "-_/.".contains(character);
-    let words = text.split(move |character| !is_part(character));
     // A dot can be part of a name or end a sentence.
-    let words = words.map(|word| word.trim_matches('.'));
-    words.filter(|word| !word.is_empty())
+    text.split(move |character| !is_part(character))
+        .map(|word| word.trim_matches('.'))
+        .filter(|word| !word.is_empty())
 }
 
 #[cfg(test)]

@@ -23,9 +23,9 @@ const CA_SECRET: &str = "trimtab-ca";
 /// Where a client finds its certificate and its CAs.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum CertificateSource {
-    /// In `certificate_providers` of the bootstrap of gRPC clients.
+    /// The client finds them in `certificate_providers` of its gRPC bootstrap.
     Provider,
-    /// In a directory on the machine of an Envoy, as secrets.
+    /// An Envoy finds them as secrets in this directory on its machine.
     Secrets(String),
 }
 
@@ -41,12 +41,14 @@ pub(super) fn transport_socket(identity: &str, source: &CertificateSource) -> Tr
         exact: name.to_owned(),
         ..StringMatcher::default()
     };
+
     let context = UpstreamTlsContext {
         common_tls_context: Some(match source {
             CertificateSource::Provider => with_provider(matcher),
             CertificateSource::Secrets(directory) => with_secrets(directory, san_type, matcher),
         }),
     };
+
     TransportSocket {
         name: "envoy.transport_sockets.tls".to_owned(),
         typed_config: Some(prost_types::Any {
@@ -84,6 +86,7 @@ fn with_secrets(directory: &str, san_type: SanType, matcher: StringMatcher) -> C
             )),
         }),
     };
+
     let names = CertificateValidationContext {
         match_typed_subject_alt_names: vec![SubjectAltNameMatcher {
             san_type: san_type.into(),
@@ -91,6 +94,7 @@ fn with_secrets(directory: &str, san_type: SanType, matcher: StringMatcher) -> C
         }],
         ..CertificateValidationContext::default()
     };
+
     CommonTlsContext {
         // By default, Envoy connects with TLS 1.2.
         tls_params: Some(TlsParameters {

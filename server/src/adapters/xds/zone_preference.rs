@@ -11,12 +11,12 @@ use trimtab_client_core::balance::zone_split::ZoneSplit;
 
 use super::resources::Member;
 
-/// Divides the members of a group for a client in zone `own`. The first tier gets the calls. The
+/// Divides the members of a group for a client in `client_zone`. The first tier gets the calls. The
 /// second one gets them while the client can use none of the first. `zones` has the zones of all
 /// instances of the group.
 pub(super) fn tiers<'a>(
     members: Vec<Member<'a>>,
-    own: &str,
+    client_zone: &str,
     zones: &BTreeSet<&str>,
 ) -> Vec<Vec<Member<'a>>> {
     let mut capacities: BTreeMap<Arc<str>, u64> =
@@ -24,17 +24,18 @@ pub(super) fn tiers<'a>(
     for member in &members {
         *capacities.entry(member.zone.into()).or_default() += u64::from(member.weight);
     }
-    let split = ZoneSplit::new(own, &capacities);
+    let split = ZoneSplit::new(client_zone, &capacities);
 
-    let away = members.iter().filter(|member| member.zone != own);
-    let spillover: f64 = away
+    let spillover: f64 = members
+        .iter()
+        .filter(|member| member.zone != client_zone)
         .map(|member| split.spillover_weight(member.zone, member.weight))
         .sum();
 
     // The share of the calls for each unit of a zone's capacity.
     let factor = |zone: &str| {
-        if zone == own {
-            split.local / capacities.get(own).copied().unwrap_or(1) as f64
+        if zone == client_zone {
+            split.local / capacities.get(client_zone).copied().unwrap_or(1) as f64
         } else {
             (1.0 - split.local) * split.spillover_weight(zone, 1) / spillover.max(f64::MIN_POSITIVE)
         }
@@ -44,8 +45,9 @@ pub(super) fn tiers<'a>(
         .map(|member| factor(member.zone))
         .fold(0.0, f64::max);
 
-    let (mut used, others): (Vec<_>, Vec<_>) =
-        (members.into_iter()).partition(|member| factor(member.zone) > 0.0);
+    let (mut used, others): (Vec<_>, Vec<_>) = members
+        .into_iter()
+        .partition(|member| factor(member.zone) > 0.0);
     for member in &mut used {
         let weight = f64::from(member.weight) * factor(member.zone) / largest;
         member.weight = (weight.round() as u32).max(1);

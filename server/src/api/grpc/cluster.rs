@@ -121,7 +121,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<RevokeRequest>,
     ) -> Result<Response<RevokeResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = ClientConnection::from_extensions(request.extensions())?.proven()?;
         let response = self
             .parts
             .operations
@@ -161,15 +161,15 @@ impl Cluster for ClusterService {
 
 /// The client of a membership change, which another replica may have forwarded.
 fn requester<T>(request: &Request<T>) -> Result<Requester, Status> {
-    let client = ClientConnection::of(request.extensions())?;
+    let client = ClientConnection::from_extensions(request.extensions())?;
     let forwarded_for = request.metadata().get_bin(FORWARDED_FOR);
     // Only another replica may name a client.
-    let identity = match forwarded_for.filter(|_| client.is_replica()) {
-        Some(named) => {
+    let identity = match forwarded_for {
+        Some(named) if client.is_replica() => {
             let named = named.to_bytes().unwrap_or_default();
             Identity::parse(&String::from_utf8_lossy(&named)).map_err(from_invalid)?
         }
-        None => client.proven()?,
+        _ => client.proven()?,
     };
     Ok(Requester {
         identity,

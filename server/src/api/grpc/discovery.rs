@@ -5,7 +5,7 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context as Wakes, Poll};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,9 +55,11 @@ impl DiscoveryService {
         let service = ServiceName::parse_ignoring_case(&request.service).map_err(from_invalid)?;
         self.parts.cluster.require_caught_up()?;
         self.parts.cluster.require_settled()?;
+
         if request.linearizable {
             self.parts.cluster.raft.read_barrier().await?;
         }
+
         let possibly_stale = self.parts.cluster.possibly_stale();
         let first = self.parts.callers.views.latest(&service);
         let is_known = request.known_revision == first.revision();
@@ -72,6 +74,7 @@ impl DiscoveryService {
         let Some(present) = published.present() else {
             return Err(self.parts.cluster.unknown_service(&service));
         };
+
         let revision = published.revision();
         if request.known_revision == revision && revision > 0 {
             let unchanged = Unchanged {
@@ -83,6 +86,7 @@ impl DiscoveryService {
                 possibly_stale,
             }));
         }
+
         let frame = &present.encoded().frame;
         Ok(if possibly_stale {
             convert::frame_with(frame, &STALE_FIELD)
@@ -92,14 +96,16 @@ impl DiscoveryService {
     }
 
     async fn watch(self, extensions: Extensions, body: Body) -> Result<Response<Body>, Status> {
-        let client = ClientConnection::of(&extensions)?;
+        let client = ClientConnection::from_extensions(&extensions)?;
         let permit = Permit::for_stream(&extensions, Resource::Subscriptions);
         self.parts.cluster.require_caught_up()?;
         self.parts.cluster.require_settled()?;
+
         let is_current = !self.parts.cluster.possibly_stale() && {
             let caught_up = timeout(CATCH_UP_TIMEOUT, self.parts.cluster.raft.read_barrier());
             matches!(caught_up.await, Ok(Ok(_)))
         };
+
         let session = Session::new(self.parts, client, body, permit, is_current);
         Ok(response(session))
     }
@@ -107,10 +113,12 @@ impl DiscoveryService {
     async fn list_services(self, body: Body) -> Result<Bytes, Status> {
         let request: ListServicesRequest = read_request(body, READ_REQUEST_BYTES_MAX).await?;
         self.parts.cluster.require_caught_up()?;
+
         let limit = match request.limit {
             0 => SERVICES_PER_PAGE_MAX,
             limit => limit.min(SERVICES_PER_PAGE_MAX),
         } as usize;
+
         let possibly_stale = self.parts.cluster.possibly_stale();
         let page = self.parts.cluster.raft.read(move |registry| {
             let mut rest = registry.services_after(&request.after);
@@ -154,7 +162,7 @@ impl Service<Request<Body>> for DiscoveryService {
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
-    fn poll_ready(&mut self, _: &mut Wakes<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 

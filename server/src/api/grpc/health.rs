@@ -39,6 +39,7 @@ impl HealthService {
             Self::Member(parts) if parts.cluster.require_ready().is_ok() => Some(parts),
             Self::Member(_) | Self::Bootstrapping => None,
         };
+
         let passes = match check {
             "liveness" => match self {
                 Self::Member(parts) => parts.cluster.raft.health().borrow().is_live(),

@@ -32,7 +32,7 @@ const REQUESTS_TOGETHER_MAX: usize = 1_024;
 pub(super) struct Session {
     parts: Parts,
     client: Arc<ClientConnection>,
-    /// For the leases of the stream.
+    /// The quota for the leases of the stream.
     permit: Permit,
     requests: Streaming<KeepaliveRequest>,
     /// Answers that wait to be sent, one for each request.
@@ -62,11 +62,14 @@ impl Drop for Session {
         self.client.set_served_certificate(None);
         let leases = self.leases.keys().cloned().collect();
         let is_stopping = self.parts.cluster.stop.is_cancelled();
-        // Otherwise the owner of an expired certificate could make all instances of its service
-        // SUSPECT.
-        let broken = !self.ended && !is_stopping && !self.client.is_expired();
-        // Otherwise a client could fill the queue to the leader with invented leases.
-        let broken = if broken { self.confirmed } else { 0 };
+
+        // A broken stream counts only with a valid certificate. Otherwise the owner of an expired
+        // one could make all instances of its service SUSPECT.
+        let is_broken = !self.ended && !is_stopping && !self.client.is_expired();
+        // Only confirmed leases are reported. Otherwise a client could fill the queue to the leader
+        // with invented ones.
+        let broken = if is_broken { self.confirmed } else { 0 };
+
         self.parts
             .instances
             .keepalives
@@ -105,7 +108,8 @@ impl Session {
 
     /// The next answer; `None` after the end of the stream.
     pub(super) async fn next(&mut self) -> Option<Result<KeepaliveResponse, Status>> {
-        let (stop, leaving) = (self.parts.cluster.stop.clone(), self.client.leaving.clone());
+        let stop = self.parts.cluster.stop.clone();
+        let leaving = self.client.leaving.clone();
         loop {
             if let Some(answer) = self.answers.pop_front() {
                 self.ended = answer.is_err();
@@ -114,6 +118,7 @@ impl Session {
             if self.ended {
                 return None;
             }
+
             let has_leases = self.leases.len() > 0;
             let must_leave = async {
                 tokio::select! {
@@ -138,13 +143,8 @@ impl Session {
                 // Without this condition, clients could open thousands of streams that each change
                 // wakes.
                 Ok(()) = self.notices.changed(), if has_leases => {
-                    let retire = self.newly_retiring();
-                    let reused = self.parts.instances.keepalives.with_reused_address(self.leases.keys());
-                    let keepalive_now: Vec<LeaseRef> = reused.iter().map(convert::lease_ref).collect();
-                    self.has_new_drains = true;
-                    let drained = self.new_drains();
-                    if !retire.is_empty() || !keepalive_now.is_empty() || drained.is_some() {
-                        return Some(Ok(KeepaliveResponse { retire, keepalive_now, drained, ..self.notice() }));
+                    if let Some(notice) = self.notice_about_leases() {
+                        return Some(Ok(notice));
                     }
                 }
                 Ok(()) = self.routes.changed(), if has_leases => {
@@ -156,6 +156,30 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// A notice about leases that must retire, must be renewed now, or are drained. `None` if there
+    /// is nothing new.
+    fn notice_about_leases(&mut self) -> Option<KeepaliveResponse> {
+        let retire = self.newly_retiring();
+        let reused = self
+            .parts
+            .instances
+            .keepalives
+            .with_reused_address(self.leases.keys());
+        let keepalive_now: Vec<LeaseRef> = reused.iter().map(convert::lease_ref).collect();
+        self.has_new_drains = true;
+        let drained = self.new_drains();
+
+        if retire.is_empty() && keepalive_now.is_empty() && drained.is_none() {
+            return None;
+        }
+        Some(KeepaliveResponse {
+            retire,
+            keepalive_now,
+            drained,
+            ..self.notice()
+        })
     }
 
     /// Returns `first` and the requests that have arrived after it, to renew all their leases
@@ -178,10 +202,11 @@ impl Session {
     /// ends.
     async fn renew(&mut self, mut requests: Vec<KeepaliveRequest>) {
         let count = requests.iter().map(|request| request.leases.len()).sum();
-        // Counted before their names are read, which takes milliseconds.
+        // The leases are counted before their names are read, which takes milliseconds.
         if let Err(refusal) = self.permit.resize(self.leases.len().max(count)) {
             return self.answers.push_back(Err(refusal.into()));
         }
+
         let mut keys = Vec::new();
         let mut invalid = None;
         for (number, request) in requests.iter().enumerate() {
@@ -193,6 +218,7 @@ impl Session {
         if let Some((number, _)) = invalid {
             requests.truncate(number);
         }
+
         if !requests.is_empty() {
             let renewed = if keys.is_empty() {
                 Ok(Vec::new())
@@ -211,6 +237,7 @@ impl Session {
                 }
             }
         }
+
         match invalid {
             None => self.confirmed = self.leases.len(),
             Some((_, status)) => self.answers.push_back(Err(status)),
@@ -230,6 +257,7 @@ impl Session {
                 "must have at most 10,000 entries; send several requests",
             )));
         }
+
         let keepalives = &self.parts.instances.keepalives;
         let moves = keepalives.moves();
         let begin = keys.len();
@@ -239,14 +267,16 @@ impl Session {
             are_held &= *held_as_of == Some(moves);
             if held_as_of.is_none() {
                 self.client.require_service(&key.service)?;
-                (self.client).add_use(|| format!("instance {}/{}", key.service, key.instance));
-            }
-            if held_as_of.is_none() && !self.sent_routes.contains_key(&key.service) {
-                self.sent_routes.insert(key.service.clone(), 0);
-                self.has_new_routes = true;
+                self.client
+                    .add_use(|| format!("instance {}/{}", key.service, key.instance));
+                if !self.sent_routes.contains_key(&key.service) {
+                    self.sent_routes.insert(key.service.clone(), 0);
+                    self.has_new_routes = true;
+                }
             }
             keys.push(key.clone());
         }
+
         if self.leases.len() > LEASES_PER_RENEWAL_MAX {
             return Err(Status::resource_exhausted(format!(
                 "a keepalive stream has at most {LEASES_PER_RENEWAL_MAX} leases; open another \
@@ -254,10 +284,13 @@ impl Session {
             )));
         }
         self.permit.resize(self.leases.len().max(keys.len()))?;
-        let ends = request.served_certificate_ends;
-        let serving = keys.get(begin).filter(|_| ends != 0);
-        let served = serving.map(|key| (format!("{}/{}", key.service, key.instance), ends));
+
+        let served = match (keys.get(begin), request.served_certificate_ends) {
+            (None, _) | (_, 0) => None,
+            (Some(key), ends) => Some((format!("{}/{}", key.service, key.instance), ends)),
+        };
         self.client.set_served_certificate(served);
+
         if !are_held {
             self.has_new_drains |= !keepalives.drained(keys.iter().skip(begin)).is_empty();
             let moves = keepalives.hold(self.id, keys.iter().skip(begin));
@@ -279,7 +312,8 @@ impl Session {
         if !lost.is_empty() {
             self.told_to_retire.shrink_to_fit();
         }
-        // It cannot fail, because there are fewer.
+
+        // This cannot fail, because the number of leases does not rise.
         let _ = self.permit.resize(self.leases.len());
         let lost: HashSet<_> = lost
             .iter()
@@ -287,6 +321,7 @@ impl Session {
             .collect();
         let is_lost =
             |lease: &LeaseRef| lost.contains(&(&*lease.service, &*lease.instance_id, lease.lease));
+
         let mut retire = self.newly_retiring();
         for request in requests {
             let mut lost = request.leases;
@@ -305,9 +340,13 @@ impl Session {
     fn answer(&mut self) -> KeepaliveResponse {
         let tls = self.parts.net.tls.as_deref();
         // A replica that has started may lack the newest revocations.
-        let has_all = self.parts.cluster.raft.status().borrow().caught_up;
+        let is_caught_up = self.parts.cluster.raft.status().borrow().caught_up;
         KeepaliveResponse {
-            revoked: has_all.then(|| self.revoked.next()).flatten(),
+            revoked: if is_caught_up {
+                self.revoked.next()
+            } else {
+                None
+            },
             allow_plain_text: tls.is_some_and(|tls| tls.allow_plain_text),
             cluster_id: self.parts.cluster.raft.cluster_id(),
             restored_from: self.parts.cluster.restored_from(),
@@ -328,6 +367,7 @@ impl Session {
         if !mem::take(&mut self.has_new_routes) {
             return Vec::new();
         }
+
         // Services whose leases have all ended are removed, so the map has at most one entry for
         // each lease.
         if self.sent_routes.len() > LEASES_PER_RENEWAL_MAX {
@@ -338,6 +378,7 @@ impl Session {
                 .collect();
             self.sent_routes.retain(|service, _| held.contains(service));
         }
+
         let cluster = self.parts.cluster.raft.cluster_id();
         let mut routes = Vec::new();
         for (service, sent) in &mut self.sent_routes {
@@ -361,6 +402,7 @@ impl Session {
         if !self.has_new_drains || !self.parts.cluster.raft.status().borrow().caught_up {
             return None;
         }
+
         self.has_new_drains = false;
         let drained = self.parts.instances.keepalives.drained(self.leases.keys());
         if self.sent_drained.as_ref() == Some(&drained) {

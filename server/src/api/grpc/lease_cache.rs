@@ -40,11 +40,13 @@ impl LeaseCache {
         } else {
             self.find_or_enter(named)?
         };
+
         self.next = if index + 1 < self.entries.len() {
             index + 1
         } else {
             0
         };
+
         let (key, held_as_of) = &mut self.entries[index];
         Ok((key, held_as_of))
     }
@@ -57,6 +59,7 @@ impl LeaseCache {
         if let Some((moved, _)) = self.entries.get(index) {
             self.indexes.insert(moved.clone(), index);
         }
+
         sparse_map::shrink(&mut self.indexes);
         if self.entries.len() < self.entries.capacity() / 4 {
             self.entries.shrink_to(2 * self.entries.len());

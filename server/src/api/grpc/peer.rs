@@ -63,10 +63,8 @@ impl PeerService {
         Ok(match query {
             Query::Acks(request) => Answer::Acks(self.acks(request).await?),
             Query::Load(request) => {
-                let (now, services) = (
-                    parts.cluster.started.elapsed(),
-                    service_names(&request.services)?,
-                );
+                let now = parts.cluster.started.elapsed();
+                let services = service_names(&request.services)?;
                 Answer::Load(if request.all_dependencies {
                     parts.callers.reports.all_dependencies(now)
                 } else if request.all_groups {
@@ -96,7 +94,7 @@ impl PeerService {
                 alarms: replica::local(&parts.monitor),
             }),
             Query::Clients(request) => {
-                Answer::Clients(clients::own(&parts.monitor, request.plain_text_only))
+                Answer::Clients(clients::list_local(&parts.monitor, request.plain_text_only))
             }
         })
     }
@@ -131,11 +129,12 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<RaftRequest>>,
     ) -> Result<Response<RaftResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let handle = &self.parts.cluster.raft;
         let mut host = Some(client.address.ip());
         let mut named = NamedSender::default();
         let mut batches = request.into_inner();
+
         loop {
             let batch = tokio::select! {
                 () = self.closing.cancelled() => return Err(Status::unavailable("the replica is stopping")),
@@ -146,14 +145,18 @@ impl Peer for PeerService {
             let Some(batch) = batch else {
                 return Ok(Response::new(RaftResponse {}));
             };
+
             client.require_replica(batch.from_replica)?;
             if batch.cluster_id == handle.cluster_id() {
                 let sender = (batch.from_replica, batch.from_disk);
-                let checked = handle.check_sender(sender, &mut named).await;
-                checked.map_err(DeliverError::from)?;
-            } else if let Some(member) = OtherMember::of(&batch) {
+                handle
+                    .check_sender(sender, &mut named)
+                    .await
+                    .map_err(DeliverError::from)?;
+            } else if let Some(member) = OtherMember::from_request(&batch) {
                 self.parts.cluster.other_clusters.member_sent(member);
             }
+
             handle.step(batch)?;
             if let Some(host) = host.take() {
                 self.connection_limit.reserve_for_host(host);
@@ -165,7 +168,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<InstallSnapshotRequest>>,
     ) -> Result<Response<InstallSnapshotResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let mut parts = request.into_inner();
         let head = match parts.message().await?.and_then(|first| first.part) {
             Some(Part::Head(head)) => head,
@@ -175,6 +178,7 @@ impl Peer for PeerService {
                 ));
             }
         };
+
         let handle = &self.parts.cluster.raft;
         let from_disk = head.from_disk;
         let to = Identity {
@@ -182,8 +186,8 @@ impl Peer for PeerService {
             cluster_id: head.cluster_id,
             disk_id: head.to_disk,
         };
-        let checked = handle.check_receiver(to);
-        checked.map_err(DeliverError::from)?;
+        handle.check_receiver(to).map_err(DeliverError::from)?;
+
         let mut arriving = SnapshotReceiver::begin(head)?;
         while let Some(next) = parts.message().await? {
             match next.part {
@@ -191,11 +195,16 @@ impl Peer for PeerService {
                 _ => return Err(Status::invalid_argument("a snapshot has one head")),
             }
         }
+
         let message = arriving.finish()?;
         client.require_replica(message.from)?;
-        let (sender, mut named) = ((message.from, from_disk), NamedSender::default());
-        let checked = handle.check_sender(sender, &mut named).await;
-        checked.map_err(DeliverError::from)?;
+        let sender = (message.from, from_disk);
+        let mut named = NamedSender::default();
+        handle
+            .check_sender(sender, &mut named)
+            .await
+            .map_err(DeliverError::from)?;
+
         handle.install(from_disk, message).await?;
         Ok(Response::new(InstallSnapshotResponse {}))
     }
@@ -204,12 +213,14 @@ impl Peer for PeerService {
         &self,
         request: Request<ForwardKeepalivesRequest>,
     ) -> Result<Response<ForwardKeepalivesResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let request = request.into_inner();
         client.require_replica(request.from_replica)?;
         self.check_cluster(request.cluster_id)?;
+
         let renewed = lease_keys(&request.renewed)?;
         let broken = lease_keys(&request.broken)?;
+
         let lessor = &self.parts.instances.lessor;
         let via = request.from_replica;
         let handle = &self.parts.cluster.raft;
@@ -219,6 +230,7 @@ impl Peer for PeerService {
                 self.parts.cluster.id
             )));
         };
+
         lessor.lock().on_stream_closed(via, &broken);
         Ok(Response::new(ForwardKeepalivesResponse {
             lost: lost.iter().map(convert::lease_ref).collect(),
@@ -229,16 +241,19 @@ impl Peer for PeerService {
         &self,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
-        let (mut request, parts) = (request.into_inner(), &self.parts);
+        let client = ClientConnection::from_extensions(request.extensions())?;
+        let mut request = request.into_inner();
+        let parts = &self.parts;
         client.require_replica(request.from_replica)?;
         self.check_cluster(request.cluster_id)?;
+
         if let Some(failure) = request.failure.take() {
             parts
                 .cluster
                 .peers
                 .record_failure(request.from_replica, failure);
         }
+
         Ok(Response::new(HeartbeatResponse {
             is_stopping: parts.cluster.stop.is_cancelled(),
             leader_if_current: parts.cluster.raft.leader_if_current(),
@@ -264,11 +279,12 @@ impl Peer for PeerService {
         &self,
         request: Request<IdentifyRequest>,
     ) -> Result<Response<IdentifyResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let asker = request.into_inner();
         client.require_replica(asker.replica_id)?;
+
         let handle = &self.parts.cluster.raft;
-        let own = self.parts.cluster.peers.own();
+        let own = self.parts.cluster.peers.local();
         let (members, applied_index) = {
             let status = handle.status();
             let status = status.borrow();
@@ -286,6 +302,7 @@ impl Peer for PeerService {
                 address,
             })
         });
+
         Ok(Response::new(IdentifyResponse {
             replica_id: own.id,
             disk_id: own.contact.disk_id,

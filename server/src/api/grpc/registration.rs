@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::v1::register_batch_result::Result as BatchResult;
 use trimtab_proto::v1::registration_server::Registration;
 use trimtab_proto::v1::{
-    DeregisterRequest, DeregisterResponse, KeepaliveRequest, KeepaliveResponse, KnownRoute,
+    DeregisterRequest, DeregisterResponse, KeepaliveRequest, KeepaliveResponse,
     RegisterBatchRequest, RegisterBatchResponse, RegisterBatchResult, RegisterError,
     RegisterRequest, RegisterResponse, SetStatusRequest, SetStatusResponse,
 };
@@ -54,9 +54,13 @@ impl RegistrationService {
         self.parts
             .cluster
             .require_registry(client, request.cluster_id)?;
-        let own = self.parts.cluster.raft.cluster_id();
-        let is_of_use = |known: &KnownRoute| known.cluster_id != own;
-        request.known_route = request.known_route.filter(is_of_use);
+
+        // A route from this cluster tells the registry nothing new.
+        let cluster_id = self.parts.cluster.raft.cluster_id();
+        request.known_route = request
+            .known_route
+            .filter(|known| known.cluster_id != cluster_id);
+
         let tls_identity = if request.tls {
             Some(client.instance_identity(&request.service)?.as_str())
         } else {
@@ -115,10 +119,12 @@ impl Registration for RegistrationService {
         &self,
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let request = request.into_inner();
         self.room_for(count(std::slice::from_ref(&request))?)?;
-        let (command, writer) = (self.command(&client, request)?, self.parts.writer(&client));
+
+        let command = self.command(&client, request)?;
+        let writer = self.parts.writer(&client);
         let grant = writer.register(command, self.registers_again()).await?;
         Ok(Response::new(self.response(&grant)))
     }
@@ -127,9 +133,10 @@ impl Registration for RegistrationService {
         &self,
         request: Request<RegisterBatchRequest>,
     ) -> Result<Response<RegisterBatchResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let requests = request.into_inner().requests;
         self.room_for(count(&requests)?)?;
+
         for request in &requests {
             self.parts
                 .cluster
@@ -140,22 +147,29 @@ impl Registration for RegistrationService {
                 client.require_service(&service)?;
             }
         }
+
         let mut commands = Vec::with_capacity(requests.len());
         for request in requests {
             // Other tasks, such as those of Raft, must not wait for the whole batch.
             consume_budget().await;
             commands.push(self.command(&client, request));
         }
+
         let writer = self.parts.writer(&client);
         let grants = writer
             .register_each(commands, self.registers_again())
             .await?;
-        let results = grants.into_iter().map(|grant| RegisterBatchResult {
-            result: Some(grant.map_or_else(refused, |grant| {
-                BatchResult::Registered(self.response(&grant))
-            })),
-        });
-        let results = results.collect();
+
+        let mut results = Vec::with_capacity(grants.len());
+        for grant in grants {
+            let result = match grant {
+                Ok(grant) => BatchResult::Registered(self.response(&grant)),
+                Err(status) => refused(status),
+            };
+            results.push(RegisterBatchResult {
+                result: Some(result),
+            });
+        }
         Ok(Response::new(RegisterBatchResponse { results }))
     }
 
@@ -165,7 +179,7 @@ impl Registration for RegistrationService {
         &self,
         request: Request<Streaming<KeepaliveRequest>>,
     ) -> Result<Response<KeepaliveStream>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let permit = Permit::for_stream(request.extensions(), Resource::Leases);
         let requests = request.into_inner();
         let session = Session::new(self.parts.clone(), client, permit, requests);
@@ -180,11 +194,12 @@ impl Registration for RegistrationService {
         &self,
         request: Request<SetStatusRequest>,
     ) -> Result<Response<SetStatusResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let request = request.get_ref();
         self.parts
             .cluster
             .require_registry(&client, request.cluster_id)?;
+
         let command = convert::set_status(request, wall_clock::now_ms()).map_err(from_invalid)?;
         let Revision(revision) = self.parts.writer(&client).set_status(command).await?;
         Ok(Response::new(SetStatusResponse { revision }))
@@ -194,17 +209,19 @@ impl Registration for RegistrationService {
         &self,
         request: Request<DeregisterRequest>,
     ) -> Result<Response<DeregisterResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let DeregisterRequest {
             lease,
             cluster_id,
             exit_code,
         } = request.into_inner();
         self.parts.cluster.require_registry(&client, cluster_id)?;
+
         let Some(lease) = lease else {
             return Err(from_invalid(Invalid::new("lease", "", "must be set")));
         };
         let lease = convert::lease_key(&lease).map_err(from_invalid)?;
+
         let writer = self.parts.writer(&client);
         let Revision(revision) = writer.deregister(lease, exit_code).await?;
         Ok(Response::new(DeregisterResponse { revision }))

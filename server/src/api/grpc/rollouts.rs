@@ -28,7 +28,7 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<StartRolloutRequest>,
     ) -> Result<Response<StartRolloutResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations
@@ -40,7 +40,7 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<SteerRolloutRequest>,
     ) -> Result<Response<SteerRolloutResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations
@@ -52,7 +52,7 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<InspectQueriesRequest>,
     ) -> Result<Response<InspectQueriesResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations
@@ -64,7 +64,7 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<InspectMetricsRequest>,
     ) -> Result<Response<InspectMetricsResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations

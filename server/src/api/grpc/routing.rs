@@ -36,7 +36,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<ShiftRequest>,
     ) -> Result<Response<ShiftResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations
@@ -49,7 +49,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<RollbackRequest>,
     ) -> Result<Response<RollbackResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations
@@ -62,7 +62,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<TeardownRequest>,
     ) -> Result<Response<TeardownResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations
@@ -75,7 +75,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<AdjustInstanceRequest>,
     ) -> Result<Response<AdjustInstanceResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations
@@ -88,7 +88,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<ForgetRequest>,
     ) -> Result<Response<ForgetResponse>, Status> {
-        let client = Principal::of(request.extensions())?;
+        let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations

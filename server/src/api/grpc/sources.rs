@@ -33,7 +33,7 @@ impl Sources for SourcesService {
         &self,
         request: Request<Streaming<SyncRequest>>,
     ) -> Result<Response<Self::SyncStream>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
+        let client = ClientConnection::from_extensions(request.extensions())?;
         let session = Session::new(self.parts.clone(), client, request.into_inner());
         let responses = stream::try_unfold(session, |mut session| async move {
             let response = session.next().await?;
@@ -53,7 +53,7 @@ impl Sources for SourcesService {
         &self,
         request: Request<AllowSourceRequest>,
     ) -> Result<Response<AllowSourceResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = ClientConnection::from_extensions(request.extensions())?.proven()?;
         let response = self
             .parts
             .operations
@@ -66,7 +66,7 @@ impl Sources for SourcesService {
         &self,
         request: Request<RemoveSourceRequest>,
     ) -> Result<Response<RemoveSourceResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = ClientConnection::from_extensions(request.extensions())?.proven()?;
         let response = self
             .parts
             .operations

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context as Wakes, Poll};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub(super) struct Session {
     parts: Parts,
     requests: Streaming<WatchRequest>,
     stream: WatchStream,
-    /// For the subscriptions of the stream.
+    /// The quota for the subscriptions of the stream.
     permit: Permit,
     _server_state: Subscription,
     /// Returns when the caller must leave this connection.
@@ -87,6 +87,7 @@ impl Session {
         };
         let reports = Arc::clone(&parts.callers.reports);
         let stream = WatchStream::new(replica, client, views, callers, reports);
+
         Session {
             _server_state: parts.callers.server_state.subscribe(stream.notifier()),
             stream,
@@ -104,9 +105,9 @@ impl Session {
     }
 
     /// Handles requests. Returns whether there may be more.
-    fn handle_requests(&mut self, wakes: &mut Wakes<'_>) -> bool {
+    fn handle_requests(&mut self, context: &mut Context<'_>) -> bool {
         for _ in 0..REQUESTS_PER_POLL {
-            let request = match Pin::new(&mut self.requests).poll_next(wakes) {
+            let request = match Pin::new(&mut self.requests).poll_next(context) {
                 Poll::Pending => return false,
                 Poll::Ready(Some(Ok(request))) => request,
                 Poll::Ready(Some(Err(status))) => {
@@ -119,10 +120,8 @@ impl Session {
                     return false;
                 }
             };
-            let handled = self
-                .stream
-                .handle_request(self.parts.cluster.started.elapsed(), request);
-            let handled = handled.and_then(|answer| {
+            let now = self.parts.cluster.started.elapsed();
+            let handled = self.stream.handle_request(now, request).and_then(|answer| {
                 self.permit.resize(self.stream.subscriptions())?;
                 Ok(answer)
             });
@@ -138,18 +137,20 @@ impl Session {
     }
 
     /// The next answer.
-    fn poll_answer(&mut self, wakes: &mut Wakes<'_>) -> Poll<Bytes> {
+    fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
         if self.stream.is_welcomed()
             && let Some(revoked) = self.revoked.next()
         {
             let revoked = watch_response::Kind::Revoked(revoked);
             self.answers.push_back(Update::own(revoked));
         }
+
         let is_cut_off = self.parts.callers.server_state.is_cut_off();
         if let Some(answer) = self.answers.pop_front() {
             self.sent_cut_off = is_cut_off;
             return Poll::Ready(answer.framed(is_cut_off));
         }
+
         if is_cut_off != self.sent_cut_off {
             self.sent_cut_off = is_cut_off;
             let nothing_else = WatchResponse {
@@ -158,8 +159,9 @@ impl Session {
             };
             return Poll::Ready(convert::frame(&nothing_else));
         }
+
         self.stream
-            .poll_update(wakes)
+            .poll_update(context)
             .map(|update| update.framed(is_cut_off))
     }
 }
@@ -170,48 +172,53 @@ impl HttpBody for Session {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        wakes: &mut Wakes<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let me = &mut *self;
-        if me.ended {
+        let this = &mut *self;
+        if this.ended {
             return Poll::Ready(None);
         }
+
         // The waker is set before anything is read, so that a later change wakes this task.
-        me.stream.notifier().set_waker(wakes);
-        let leaving = if me.parts.callers.server_state.is_stopping() {
-            Some(me.parts.callers.connected.count())
+        this.stream.notifier().set_waker(context);
+        let leaving = if this.parts.callers.server_state.is_stopping() {
+            Some(this.parts.callers.connected.count())
         } else {
-            me.leaving.as_mut().poll(wakes).is_ready().then_some(1)
+            this.leaving.as_mut().poll(context).is_ready().then_some(1)
         };
-        if let Some(callers) = leaving.filter(|_| me.ending.is_none()) {
-            let goodbye = goodbye(callers);
-            let goodbye = Update::own(watch_response::Kind::GoingAway(goodbye));
-            me.answers.push_back(goodbye);
-            me.ending = Some(Ok(()));
+        if this.ending.is_none()
+            && let Some(callers) = leaving
+        {
+            let goodbye = Update::own(watch_response::Kind::GoingAway(goodbye(callers)));
+            this.answers.push_back(goodbye);
+            this.ending = Some(Ok(()));
         }
+
         // Most wake-ups are for a change of a service, so updates are sent first. Polling for
         // requests takes the lock of the connection.
-        if me.ending.is_none()
-            && !std::mem::replace(&mut me.has_sent, false)
-            && let Poll::Ready(bytes) = me.poll_answer(wakes)
+        if this.ending.is_none()
+            && !std::mem::replace(&mut this.has_sent, false)
+            && let Poll::Ready(bytes) = this.poll_answer(context)
         {
-            me.has_sent = true;
+            this.has_sent = true;
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
-        let more = me.ending.is_none() && me.handle_requests(wakes);
-        let answer = match (&me.ending, me.answers.is_empty()) {
+
+        let has_more_requests = this.ending.is_none() && this.handle_requests(context);
+        let answer = match (&this.ending, this.answers.is_empty()) {
             (Some(_), true) => Poll::Pending,
-            _ => me.poll_answer(wakes),
+            _ => this.poll_answer(context),
         };
         if let Poll::Ready(bytes) = answer {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
-        if let Some(ending) = me.ending.take() {
-            me.ended = true;
+
+        if let Some(ending) = this.ending.take() {
+            this.ended = true;
             return Poll::Ready(Some(Ok(Frame::trailers(trailers(ending)))));
         }
-        if more {
-            wakes.waker().wake_by_ref();
+        if has_more_requests {
+            context.waker().wake_by_ref();
         }
         Poll::Pending
     }

@@ -167,6 +167,7 @@ impl WatchStream {
                 ))),
             };
         };
+
         match request.kind {
             Some(watch_request::Kind::Subscribe(subscribe)) => {
                 self.subscribe(connection, subscribe)?;
@@ -220,11 +221,13 @@ impl WatchStream {
                 "must be a random number; otherwise other clients can acknowledge for this caller";
             return Err(from_invalid(Invalid::new("hello.secret", 0, rule)));
         }
+
         self.client
             .add_use(|| format!("caller {}", chosen_name(&hello.name)));
         let caller_id = self.client.with_owner(hello.caller_id);
         let name = self.client.own_id(&hello.name);
         self.source = self.client.source_of_calls(&hello.part_of);
+
         let callers = &self.callers;
         self.connection = Some(if hello.observer {
             callers.connect_observer()
@@ -240,6 +243,7 @@ impl WatchStream {
             );
             connection
         });
+
         Ok(watch_response::Kind::Welcome(Welcome {
             replica_id: self.replica.replica,
             report_interval: Some(convert::duration(REPORT_INTERVAL)),
@@ -262,6 +266,7 @@ impl WatchStream {
                 "a watch stream has at most {SUBSCRIPTIONS_MAX} services; open another stream"
             )));
         }
+
         match self.services.get_mut(&service) {
             Some(watched) => watched.begin(request),
             None => {
@@ -296,7 +301,9 @@ impl WatchStream {
                 "must have at most 1,024 entries",
             )));
         }
-        let (mut loads, mut in_flight) = (Vec::new(), Vec::new());
+
+        let mut loads = Vec::new();
+        let mut in_flight = Vec::new();
         for reported in &reports.loads {
             let service = ServiceName::parse(&reported.service).map_err(from_invalid)?;
             let called = called(&reported.group).map_err(from_invalid)?;
@@ -307,18 +314,19 @@ impl WatchStream {
                 Some(group) => latest.has_group(group),
                 None => latest.present().is_some(),
             };
-            let known = exists && self.services.contains_key(&service);
-            if let Some(present) = latest.present().filter(|_| known) {
+            let is_known = exists && self.services.contains_key(&service);
+            if is_known && let Some(present) = latest.present() {
                 let load = reports::convert::load(reported).map_err(from_invalid)?;
                 let subject = Subject::new(&present.view, called.clone());
                 loads.push((subject.by_rule(reported.by_rule), load));
             }
             if let Some(group) = called {
-                let calls = if known { reported.in_flight } else { 0 };
+                let calls = if is_known { reported.in_flight } else { 0 };
                 let service = latest.group_of().cloned().unwrap_or(service);
                 in_flight.push(((service, group), calls));
             }
         }
+
         for failed in reports.instance_errors.iter().take(REPORTED_INSTANCES_MAX) {
             let service = ServiceName::parse(&failed.service).map_err(from_invalid)?;
             let instance = InstanceId::parse(&failed.instance_id).map_err(from_invalid)?;
@@ -335,6 +343,7 @@ impl WatchStream {
                 loads.push((subject, reports::convert::instance_load(failed).into()));
             }
         }
+
         let identity = self.client.identity().map(Identity::as_str);
         self.reports.count_dependencies(
             now,
@@ -362,6 +371,7 @@ impl WatchedService {
     fn next_update(&mut self, service: &ServiceName, is_current: bool) -> Option<Update> {
         let published = self.subscription.latest();
         let revision = published.revision();
+
         if let Some(known_view) = &self.known_view {
             if revision < known_view.known_revision && !is_current {
                 return None;
@@ -389,6 +399,7 @@ impl WatchedService {
             // The caller was woken for a view that it has read already.
             return None;
         }
+
         self.newest_revision = revision;
         let Some(present) = published.present() else {
             self.sent_revision = None;
@@ -397,10 +408,12 @@ impl WatchedService {
                 revision,
             })));
         };
+
         let sent_revision = self.sent_revision.replace(revision);
-        let delta = sent_revision
-            .filter(|_| self.takes_deltas)
-            .and_then(|sent_revision| present.delta_since(sent_revision));
+        let delta = match sent_revision {
+            Some(sent_revision) if self.takes_deltas => present.delta_since(sent_revision),
+            _ => None,
+        };
         Some(Update::Shared(
             delta.unwrap_or_else(|| present.encoded().frame.clone()),
         ))

@@ -166,6 +166,7 @@ pub(crate) async fn policy(
     parts.monitor.get_revision().await?;
     let service = change.service.clone();
     let current = parts.monitor.get_route(GetRouteRequest { service })?;
+
     let expected = change.body.expected_route_revision;
     let shift = ServiceShift {
         service: change.service.clone(),
@@ -215,20 +216,20 @@ pub(crate) async fn rollback(
             return Err(HttpError::invalid(message));
         }
     };
+
     let mut targets = vec![RollbackTarget {
         service: change.service,
         undo,
         expected_route_revision: body.expected_route_revision,
     }];
-    targets.extend(
-        body.with
-            .into_iter()
-            .map(|(service, group)| RollbackTarget {
-                service,
-                undo: Some(Undo::Group(group)),
-                expected_route_revision: None,
-            }),
-    );
+    for (service, group) in body.with {
+        targets.push(RollbackTarget {
+            service,
+            undo: Some(Undo::Group(group)),
+            expected_route_revision: None,
+        });
+    }
+
     let options = change.options;
     let request = RollbackRequest { targets, options };
     Ok(Json(

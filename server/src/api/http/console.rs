@@ -74,11 +74,13 @@ pub(crate) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, Http
     let wanted = uri.path().strip_prefix("/assets/");
     let found = ASSETS.iter().find(|(name, _)| Some(*name) == wanted);
     let (name, content) = found.ok_or_else(|| Status::not_found("there is no such file"))?;
+
     let content_type = match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
+
     // The browser asks each time, because an upgrade changes the files.
     let tag = format!("\"{:016x}\"", checksum(content.as_bytes()));
     let headers = [
@@ -86,14 +88,12 @@ pub(crate) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, Http
         (CACHE_CONTROL, "no-cache"),
         (ETAG, &tag),
     ];
-    Ok(
-        if request
-            .get(IF_NONE_MATCH)
-            .is_some_and(|known| *known == tag)
-        {
-            (StatusCode::NOT_MODIFIED, headers).into_response()
-        } else {
-            (headers, *content).into_response()
-        },
-    )
+
+    let is_cached = request
+        .get(IF_NONE_MATCH)
+        .is_some_and(|known| *known == tag);
+    if is_cached {
+        return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
+    }
+    Ok((headers, *content).into_response())
 }

@@ -34,7 +34,7 @@ use crate::tasks::panic_message;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Not a comment, because scripts in a browser do not see those.
+/// The heartbeat is an event, because scripts in a browser do not see comments.
 const HEARTBEAT: &[u8] = b"event: heartbeat\ndata: {}\n\n";
 
 /// The time between two events of a topic is the longest of these three. So the work is bounded.
@@ -94,20 +94,26 @@ pub(crate) async fn get(
             all: false,
         }),
     };
+
     // With an error, the client can use another replica.
     feeds.parts.cluster.require_caught_up()?;
-    let leaving = ClientConnection::of(&extensions)?.leaving.clone();
+    let leaving = ClientConnection::from_extensions(&extensions)?
+        .leaving
+        .clone();
     let stop = feeds.parts.cluster.stop.clone();
     let ended = async move { leaving.run_until_cancelled(stop.cancelled()).await };
+
     let heartbeats = stream::repeat(()).then(async |()| {
         sleep(HEARTBEAT_INTERVAL).await;
         Bytes::from_static(HEARTBEAT)
     });
+
     // A slow viewer skips to the newest event.
-    let events = WatchStream::new(feeds.subscribe(topic));
-    let events = events.filter(|event| future::ready(!event.is_empty()));
-    let events = stream::select(events, heartbeats).take_until(ended);
+    let updates =
+        WatchStream::new(feeds.subscribe(topic)).filter(|event| future::ready(!event.is_empty()));
+    let events = stream::select(updates, heartbeats).take_until(ended);
     let body = Body::from_stream(events.map(Ok::<_, Infallible>));
+
     // Without the second header, nginx holds the events back.
     let headers = [
         ("content-type", "text/event-stream"),
@@ -129,13 +135,8 @@ impl Feeds {
         let sender = events.entry(topic).or_insert_with_key(|topic| {
             let sender = watch::Sender::new(Bytes::new());
             let producing = Arc::clone(self).produce(topic.clone(), sender.clone());
-            tokio::spawn(
-                self.parts
-                    .cluster
-                    .stop
-                    .clone()
-                    .run_until_cancelled_owned(producing),
-            );
+            let stop = self.parts.cluster.stop.clone();
+            tokio::spawn(stop.run_until_cancelled_owned(producing));
             sender
         });
         sender.subscribe()
@@ -149,14 +150,17 @@ impl Feeds {
         {
             sender.send_replace(encode("status", &status.page(selection)));
         }
+
         while let Some(period) = self.period_or_end(&topic) {
             let changes = self.parts.monitor.timeline.changes();
             // If a panic ended this task, its viewers would see the last status as a current one.
-            let event = AssertUnwindSafe(self.status(&topic)).catch_unwind().await;
-            let event =
-                event.unwrap_or_else(|panic| Err(Status::internal(panic_message(panic.as_ref()))));
+            let event = AssertUnwindSafe(self.status(&topic))
+                .catch_unwind()
+                .await
+                .unwrap_or_else(|panic| Err(Status::internal(panic_message(panic.as_ref()))));
             let problem = |status| encode("problem", &HttpError::from(status).to_json());
             sender.send_replace(event.unwrap_or_else(problem));
+
             for _ in 0..CHECKS_PER_PERIOD {
                 sleep(period / CHECKS_PER_PERIOD).await;
                 if self.parts.monitor.timeline.changes() != changes {
@@ -173,14 +177,12 @@ impl Feeds {
             events.remove(topic);
             return None;
         }
+
         let watched = events.values().filter(|sender| !sender.is_closed());
         let viewers: usize = events.values().map(watch::Sender::receiver_count).sum();
         let for_topics = PERIOD_PER_TOPIC * watched.count() as u32;
-        Some(
-            PERIOD_MIN
-                .max(for_topics)
-                .max(PERIOD_PER_VIEWER * viewers as u32),
-        )
+        let for_viewers = PERIOD_PER_VIEWER * viewers as u32;
+        Some(PERIOD_MIN.max(for_topics).max(for_viewers))
     }
 
     async fn status(&self, topic: &Topic) -> Result<Bytes, Status> {

@@ -89,8 +89,8 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Query<T>, HttpError> {
-        let query = axum::extract::Query::try_from_uri(&parts.uri);
-        let query = query.map_err(|error| HttpError::invalid(error.body_text()))?;
+        let query = axum::extract::Query::try_from_uri(&parts.uri)
+            .map_err(|error| HttpError::invalid(error.body_text()))?;
         Ok(Query(query.0))
     }
 }
@@ -106,25 +106,24 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
             let message = "a change takes no query; put its options into the JSON body";
             return Err(HttpError::invalid(message));
         }
-        let Service(service) = Service::from_request_parts(&mut parts, &()).await?;
-        let client = ClientConnection::of(&parts.extensions)?;
-        let principal = Principal::of(&parts.extensions)?;
-        let from = parts
-            .headers
-            .get(FROM)
-            .map(|from| String::from_utf8_lossy(from.as_bytes()));
-        // The address of a proxy says nothing about its user.
-        let from = from.or(client.is_user.then(Default::default));
-        let default_actor = from.map_or(
-            format!("HTTP client at {}", client.address.ip()),
-            Into::into,
-        );
 
-        let bytes = Bytes::from_request(Request::from_parts(parts, body), &()).await;
-        let bytes = bytes.map_err(|error| HttpError::invalid(error.body_text()))?;
+        let Service(service) = Service::from_request_parts(&mut parts, &()).await?;
+        let client = ClientConnection::from_extensions(&parts.extensions)?;
+        let principal = Principal::from_extensions(&parts.extensions)?;
+        let default_actor = match parts.headers.get(FROM) {
+            Some(from) => String::from_utf8_lossy(from.as_bytes()).into_owned(),
+            // The address of a proxy says nothing about its user.
+            None if client.is_user => String::new(),
+            None => format!("HTTP client at {}", client.address.ip()),
+        };
+
+        let bytes = Bytes::from_request(Request::from_parts(parts, body), &())
+            .await
+            .map_err(|error| HttpError::invalid(error.body_text()))?;
         let mut fields = object(&bytes)?;
         let options = OPTIONS.iter().filter_map(|name| fields.remove_entry(*name));
         let options: Options = typed(options.collect())?;
+
         Ok(Change {
             service: service.to_string(),
             client: principal,
@@ -144,8 +143,10 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
 
 /// A page of another site can send other content types without asking the server first.
 fn require_json(parts: &Parts) -> Result<(), HttpError> {
-    let content_type = parts.headers.get(CONTENT_TYPE);
-    let content_type = content_type.and_then(|value| value.to_str().ok()?.split(';').next());
+    let content_type = parts
+        .headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok()?.split(';').next());
     if content_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json")) {
         return Ok(());
     }

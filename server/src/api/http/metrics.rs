@@ -28,15 +28,16 @@ pub(crate) struct Metrics {
     pub(crate) dropped_log_lines: Arc<AtomicU64>,
 }
 
-/// It asks no other replica, so it also responds at once when they hang.
+/// Serves `/metrics`. It asks no other replica, so it also responds at once when they hang.
 pub(super) async fn get(State(metrics): State<Metrics>, headers: HeaderMap) -> impl IntoResponse {
     let mut registry = Registry::default();
     process::register(&mut registry, metrics.parts.cluster.started.elapsed());
-    let own = registry.sub_registry_with_prefix("trimtab");
-    replica::register(own, &metrics).await;
+    let prefixed = registry.sub_registry_with_prefix("trimtab");
+    replica::register(prefixed, &metrics).await;
     if let Some(status) = metrics.parts.monitor.last_status() {
-        own.register_collector(Box::new(ServiceMetrics::new(metrics.parts, status)));
+        prefixed.register_collector(Box::new(ServiceMetrics::new(metrics.parts, status)));
     }
+
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let is_open_metrics = accepted.is_some_and(|types| types.contains("openmetrics-text"));
     let mut encoded = String::new();

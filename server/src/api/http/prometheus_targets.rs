@@ -39,17 +39,23 @@ pub(crate) async fn get(
     State(parts): State<Parts>,
     Query(query): Query<TargetsQuery>,
 ) -> Result<Response, HttpError> {
-    let only = query.service.as_deref().map(ServiceName::parse);
-    let only = only.transpose().map_err(from_invalid)?;
+    let only = query
+        .service
+        .as_deref()
+        .map(ServiceName::parse)
+        .transpose()
+        .map_err(from_invalid)?;
+
     parts.cluster.require_serving()?;
     parts.cluster.require_settled()?;
     if parts.cluster.possibly_stale() {
         let message = "this replica has no leader, so its list may be old; use another replica";
         return Err(Status::unavailable(message).into());
     }
+
     let respond = move |registry: &Registry| {
         let services = match &only {
-            Some(name) => Vec::from_iter(registry.service(name)),
+            Some(name) => registry.service(name).into_iter().collect(),
             None => registry.services().collect(),
         };
         Json(Targets(services)).into_response()
@@ -80,18 +86,19 @@ impl Serialize for Targets<'_> {
 fn labels(service: &Service, instance: &Instance) -> BTreeMap<String, String> {
     let instance = convert::instance(instance);
     let status = label(instance.status().as_str_name(), "INSTANCE_STATUS_");
-    let own = [
+    let fields = [
         ("service", service.name().to_string()),
         ("group", instance.group),
         ("instance_id", instance.id),
         ("zone", instance.zone),
         ("status", status),
         ("tls", (!instance.tls_identity.is_empty()).to_string()),
-    ];
-    let own = own.map(|(name, value)| (format!("__meta_trimtab_{name}"), value));
+    ]
+    .map(|(name, value)| (format!("__meta_trimtab_{name}"), value));
+
     let metadata = instance.metadata.into_iter().map(|(key, value)| {
         let key = key.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
         (format!("__meta_trimtab_metadata_{key}"), value)
     });
-    own.into_iter().chain(metadata).collect()
+    fields.into_iter().chain(metadata).collect()
 }

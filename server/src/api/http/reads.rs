@@ -79,7 +79,7 @@ pub(crate) async fn session(
     _: Query<Empty>,
     extensions: Extensions,
 ) -> Answer<Session> {
-    let client = ClientConnection::of(&extensions)?;
+    let client = ClientConnection::from_extensions(&extensions)?;
     let services = client.deployed_services().unwrap_or_default();
     Ok(Json(Session {
         cluster_name: settings.cluster_name.clone(),
@@ -192,23 +192,21 @@ pub(crate) async fn load(
     Service(service): Service,
     Query(query): Query<LoadQuery>,
 ) -> Answer<LoadHistory> {
-    let after = query.after.map(|after| {
-        humantime::parse_rfc3339(&after).map_err(|_| {
+    let after = match query.after {
+        Some(after) => humantime::parse_rfc3339(&after).map_err(|_| {
             HttpError::invalid(format!(
                 "after {after:?} must be a time such as 2026-01-31T03:00:00Z"
             ))
-        })
-    });
-    let after = after.transpose()?.unwrap_or(SystemTime::UNIX_EPOCH);
-    let after = after
+        })?,
+        None => SystemTime::UNIX_EPOCH,
+    };
+    let since_epoch = after
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
+
     require_service(&parts, &service)?;
-    Ok(Json(
-        parts
-            .monitor
-            .load_history(&service, after.as_millis() as u64),
-    ))
+    let after_ms = since_epoch.as_millis() as u64;
+    Ok(Json(parts.monitor.load_history(&service, after_ms)))
 }
 
 pub(crate) async fn timeline(
@@ -217,7 +215,7 @@ pub(crate) async fn timeline(
     _: Query<Empty>,
 ) -> Answer<Timeline> {
     require_service(&parts, &service)?;
-    Ok(Json(parts.monitor.timeline.of(&service)))
+    Ok(Json(parts.monitor.timeline.for_service(&service)))
 }
 
 /// Without `wait_ms`, returns the acks as they are. With it, fails unless they become complete.
@@ -231,7 +229,10 @@ pub(crate) async fn acks(
         let message = format!("wait_ms {wait_ms} must be at most {WAIT_MS_MAX}");
         return Err(HttpError::invalid(message));
     }
-    let deadline = (query.wait_ms).map(|wait_ms| Instant::now() + Duration::from_millis(wait_ms));
+    let deadline = query
+        .wait_ms
+        .map(|wait_ms| Instant::now() + Duration::from_millis(wait_ms));
+
     if query.revision.is_none() {
         // The change may have been sent to another replica.
         parts.monitor.get_revision().await?;
@@ -239,6 +240,7 @@ pub(crate) async fn acks(
     parts.cluster.require_caught_up()?;
     let view = parts.callers.applied_view(&service)?;
     let revision = query.revision.unwrap_or(view.route_revision.0);
+
     let services = vec![service.to_string()];
     let request = AcksRequest { services, revision };
     let mut answers = pin!(
@@ -251,8 +253,11 @@ pub(crate) async fn acks(
             "the replica is stopping; use another one",
         ))
     };
+
     let mut acks = answers.next().await.unwrap_or_else(ended)?;
-    while let Some(deadline) = deadline.filter(|_| !acks.complete) {
+    while !acks.complete
+        && let Some(deadline) = deadline
+    {
         let next = timeout_at(deadline, answers.next()).await;
         acks = next
             .map_err(|_| incomplete(&acks, revision))?
@@ -262,8 +267,10 @@ pub(crate) async fn acks(
 }
 
 fn incomplete(acks: &AcksResponse, revision: u64) -> Status {
-    let (confirmed, callers) = (acks.confirmed, acks.callers);
-    let counts = format!("{confirmed} of {callers} callers confirmed revision {revision} in time");
+    let counts = format!(
+        "{} of {} callers confirmed revision {revision} in time",
+        acks.confirmed, acks.callers
+    );
     Status::deadline_exceeded([&[counts], acks.warnings.as_slice()].concat().join("; "))
 }
 
@@ -271,6 +278,8 @@ fn incomplete(acks: &AcksResponse, revision: u64) -> Status {
 fn require_service(parts: &Parts, service: &ServiceName) -> Result<(), Status> {
     parts.cluster.require_caught_up()?;
     let registry = parts.cluster.raft.registry();
-    let found = registry.service(service).map(|_| ());
-    found.ok_or_else(|| parts.cluster.unknown_service(service))
+    if registry.service(service).is_none() {
+        return Err(parts.cluster.unknown_service(service));
+    }
+    Ok(())
 }

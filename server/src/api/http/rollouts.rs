@@ -163,11 +163,13 @@ async fn steer<T>(
         group,
         checked_step,
     } = conditions(change.body);
+
     // An empty name would check nothing.
     let group = group
         .map(|group| GroupName::parse(&group))
         .transpose()
         .map_err(from_invalid)?;
+
     let request = SteerRolloutRequest {
         service: change.service,
         action: action.into(),

@@ -92,8 +92,10 @@ async fn guard(
     next: Next,
 ) -> Result<Response, HttpError> {
     same_origin::check_origin(&request).map_err(Status::permission_denied)?;
+
     let possibly_stale = parts.cluster.possibly_stale();
     let mut response = next.run(request).await;
+
     let headers = response.headers_mut();
     for (name, value) in [
         (CONTENT_SECURITY_POLICY, SECURITY_POLICY),

@@ -18,6 +18,7 @@ pub fn check_host<B>(request: &Request<B>, accepted: &[String]) -> Result<(), St
     let Some(header) = request.headers().get(HOST) else {
         return Ok(());
     };
+
     let authority = Authority::try_from(header.as_bytes()).ok();
     let host = authority.as_ref().map_or("", Authority::host);
     let mut names = accepted.iter().map(String::as_str).chain(["localhost"]);
@@ -38,11 +39,17 @@ pub fn check_origin<B>(request: &Request<B>) -> Result<(), String> {
     let Some(origin) = request.headers().get(ORIGIN) else {
         return Ok(());
     };
-    let host = request.headers().get(HOST).map(HeaderValue::as_bytes);
-    let host = host.or(request
+
+    let authority = request
         .uri()
         .authority()
-        .map(|host| host.as_str().as_bytes()));
+        .map(|authority| authority.as_str().as_bytes());
+    let host = request
+        .headers()
+        .get(HOST)
+        .map(HeaderValue::as_bytes)
+        .or(authority);
+
     // A proxy in front of the port may add TLS, so the schemes can differ.
     let origin_host = |scheme: &str| origin.as_bytes().strip_prefix(scheme.as_bytes());
     match origin_host("http://").or(origin_host("https://")) {

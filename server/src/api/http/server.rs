@@ -47,13 +47,20 @@ impl HttpServer {
         let listener = bind::listen(address)?;
         let address = listener.local_addr()?;
         info!(%address, "serving HTTP");
+
         let routes = Arc::default();
         let router = Router::new()
             .route("/livez", get(async || "ok\n"))
             .fallback(forward)
             .with_state(Arc::clone(&routes));
-        let (router, runtime) = (Routes::from(router), Handle::current());
-        let served = acceptor.serve(listener, Port::Http, router, runtime, stop.clone());
+        let served = acceptor.serve(
+            listener,
+            Port::Http,
+            Routes::from(router),
+            Handle::current(),
+            stop.clone(),
+        );
+
         Ok(HttpServer {
             address,
             routes,

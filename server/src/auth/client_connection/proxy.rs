@@ -17,13 +17,19 @@ impl ClientConnection {
     /// The user of an HTTP request, with the identity `user/NAME via PROXY`. `None` if this client
     /// is no proxy, or names no valid user.
     pub(crate) fn user(&self, headers: &HeaderMap) -> Option<ClientConnection> {
-        let (roles, proxy) = self.user_roles.as_ref().zip(self.certificate.as_ref())?;
-        let name = only(headers, USER_HEADER).filter(|name| {
+        let roles = self.user_roles.as_ref()?;
+        let proxy = self.certificate.as_ref()?;
+
+        let name = single_value(headers, USER_HEADER).filter(|name| {
             (1..=USER_BYTES_MAX).contains(&name.len())
                 && name.bytes().all(|byte| byte.is_ascii_graphic())
         })?;
-        let groups = only(headers, GROUPS_HEADER).unwrap_or_default();
-        let role = roles.role_of_user(name, &Vec::from_iter(groups.split(',')));
+        let groups: Vec<&str> = single_value(headers, GROUPS_HEADER)
+            .unwrap_or_default()
+            .split(',')
+            .collect();
+        let role = roles.role_of_user(name, &groups);
+
         let identity = format!("user/{name} via {}", proxy.identity);
         Some(ClientConnection {
             certificate: Some(Certificate {
@@ -40,8 +46,11 @@ impl ClientConnection {
 }
 
 /// A repeated header is refused, because the browser may have forged one of the values.
-fn only<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn single_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
-    let value = values.next().filter(|_| values.next().is_none())?;
+    let value = values.next()?;
+    if values.next().is_some() {
+        return None;
+    }
     str::from_utf8(value.as_bytes()).ok()
 }

@@ -42,14 +42,19 @@ impl AckedRevisions {
     }
 
     /// The callers of a service with their revisions, the lowest first.
-    pub(crate) fn of(&self, service: &ServiceName) -> impl Iterator<Item = (u64, ConnectionId)> {
+    pub(crate) fn callers(
+        &self,
+        service: &ServiceName,
+    ) -> impl Iterator<Item = (u64, ConnectionId)> {
         self.0.get(service).into_iter().flatten().copied()
     }
 
     /// Number of callers, and of those that confirmed `revision`.
     pub(crate) fn count(&self, service: &ServiceName, revision: u64) -> CallerCount {
         let callers = self.0.get(service).map_or(0, BTreeSet::len);
-        let behind = self.of(service).take_while(|(acked, _)| *acked < revision);
+        let behind = self
+            .callers(service)
+            .take_while(|(acked, _)| *acked < revision);
         CallerCount {
             callers,
             confirmed: callers - behind.count(),
@@ -115,7 +120,7 @@ mod tests {
         let count = acked.count(&catalog, 8);
         assert_eq!((count.callers, count.confirmed), (2, 1));
         acked.remove(&catalog, one, 7);
-        assert_eq!(acked.of(&catalog).collect::<Vec<_>>(), [(9, two)]);
+        assert_eq!(acked.callers(&catalog).collect::<Vec<_>>(), [(9, two)]);
         acked.remove(&catalog, two, 9);
         assert!(acked.0.is_empty());
     }

@@ -31,7 +31,7 @@ impl ConnectedCallers {
     }
 
     /// Sets the calls in flight of a caller to some groups. Each group must exist, unless its
-    /// number is 0. Returns the number of groups to which the caller has calls in flight.
+    /// number is 0.
     pub fn set_in_flight(
         &self,
         connection: ConnectionId,
@@ -41,13 +41,17 @@ impl ConnectedCallers {
         let Some(caller) = table.callers.get_mut(&connection) else {
             return;
         };
+
         for (group, calls) in calls {
             let key = (group.0.clone(), connection);
             if calls > 0 {
                 caller.in_flight.insert(group, calls);
                 table.calling.insert(key);
             } else if caller.in_flight.remove(&group).is_some()
-                && !caller.in_flight.keys().any(|(of, _)| *of == key.0)
+                && !caller
+                    .in_flight
+                    .keys()
+                    .any(|(service, _)| *service == key.0)
             {
                 table.calling.remove(&key);
             }
@@ -76,6 +80,7 @@ impl ConnectedCallers {
             groups.retain(|_, (_, at)| now < *at + LONG_CALLS_TTL);
             !groups.is_empty()
         });
+
         for ((service, group), calls) in calls {
             services
                 .entry(service)
@@ -90,9 +95,13 @@ impl ConnectedCallers {
     pub fn in_flight(&self, now: Duration, service: &ServiceName) -> Vec<CallsInFlight> {
         let mut table = self.lock();
         table.forget_broken(now);
+
         let first = (service.clone(), ConnectionId::default());
-        let callers = table.calling.range(first..);
-        let callers = callers.take_while(|(called, _)| called == service);
+        let callers = table
+            .calling
+            .range(first..)
+            .take_while(|(called, _)| called == service);
+
         let mut named = Vec::new();
         let mut others: BTreeMap<&GroupName, u64> = BTreeMap::new();
         let entry = |id: &str, name: &str, group: &GroupName, calls| CallsInFlight {
@@ -104,7 +113,7 @@ impl ConnectedCallers {
         };
         for caller in callers.filter_map(|(_, connection)| table.caller(*connection)) {
             let groups = caller.in_flight.iter();
-            for ((_, group), calls) in groups.filter(|((of, _), _)| of == service) {
+            for ((_, group), calls) in groups.filter(|((called, _), _)| called == service) {
                 if named.len() < NAMED_MAX {
                     named.push(entry(&caller.id, &caller.name, group, *calls));
                 } else {
@@ -113,13 +122,15 @@ impl ConnectedCallers {
                 }
             }
         }
-        let long = table.long_calls.get(service).into_iter().flatten();
-        let long = long.filter(|(_, (_, at))| now < *at + LONG_CALLS_TTL);
-        named.extend(
-            long.map(|(group, (calls, _))| entry(LONG_CALLS_ID, "an Envoy", group, *calls)),
-        );
-        let others = others.into_iter();
-        named.extend(others.map(|(group, calls)| entry("", "other callers", group, calls)));
+
+        for (group, (calls, at)) in table.long_calls.get(service).into_iter().flatten() {
+            if now < *at + LONG_CALLS_TTL {
+                named.push(entry(LONG_CALLS_ID, "an Envoy", group, *calls));
+            }
+        }
+        for (group, calls) in others {
+            named.push(entry("", "other callers", group, calls));
+        }
         named
     }
 }

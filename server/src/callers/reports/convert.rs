@@ -45,6 +45,7 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Reported, Invalid> {
             format!("must have at most {BUCKETS}"),
         )
     })?;
+
     let errors = reported.errors.min(reported.calls);
     // The extra report before an ack has only the calls in flight. It is no regular sample.
     let is_sample = reported.last_call_age.is_some();
@@ -63,6 +64,7 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Reported, Invalid> {
         last_call_age: optional_duration(reported.last_call_age),
         ..Load::default()
     };
+
     Ok(Reported {
         load: load.with_counts_of(&table),
         table,

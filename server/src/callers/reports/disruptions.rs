@@ -42,6 +42,7 @@ impl Disruptions {
         let mut events = self.0.lock();
         // Its capacity was that of another group.
         events.losses.remove(service);
+
         while let Some((at, _)) = events.rerouted.front()
             && now.saturating_sub(*at) >= SETTLED_AFTER
         {
@@ -57,6 +58,7 @@ impl Disruptions {
             self.0.lock().unserved.insert(service.clone());
             return;
         }
+
         let was_unserved = self.0.lock().unserved.remove(service);
         if was_unserved {
             self.rerouted(now, service);
@@ -68,6 +70,7 @@ impl Disruptions {
     pub fn lost(&self, now: Duration, service: &ServiceName, capacity: u64) {
         let losses = &mut self.0.lock().losses;
         losses.retain(|_, loss| now.saturating_sub(loss.at) < LOSS_MEMORY);
+
         let before = losses.get(service).map_or(0, |loss| loss.capacity);
         let capacity = capacity.max(before);
         losses.insert(service.clone(), CapacityLoss { at: now, capacity });

@@ -26,6 +26,7 @@ impl DrainedGroups {
     pub(super) fn update(&mut self, now: Duration, service: &Service) {
         self.0
             .retain(|group, ended| service.group(group).is_some() && is_recent(now, *ended));
+
         for (group, tally) in service.tally() {
             if tally.draining > 0 && tally.draining == tally.instances {
                 self.0.insert(group, None);

@@ -43,8 +43,8 @@ const PERIOD: Duration = Duration::from_secs(5 * 60);
 pub struct HangLimits {
     services: HashMap<ServiceName, Waits>,
     period_start: Duration,
-    /// In seconds, by the name of the service.
-    of_others: HashMap<String, u64>,
+    /// The highest limit of the other replicas in seconds, by the name of the service.
+    peer_limits: HashMap<String, u64>,
 }
 
 /// The recent waits of the calls to one service.
@@ -53,8 +53,9 @@ pub(crate) struct Waits(HashMap<GroupName, Group>);
 
 #[derive(Debug, Default)]
 struct Group {
-    /// Of this period, and of this one and the last.
+    /// The answers of this period.
     current: Latencies,
+    /// The answers of this period and of the last one.
     recent: Latencies,
     answered_at: Duration,
     long_poll_at: Option<Duration>,
@@ -68,16 +69,17 @@ impl HangLimits {
     /// The wait at which an open call counts as failed.
     pub(crate) fn limit(&self, service: &ServiceName) -> Duration {
         let own = self.services.get(service).and_then(Waits::limit);
-        let highest = own.max(self.of_others.get(service.as_str()).copied());
+        let highest = own.max(self.peer_limits.get(service.as_str()).copied());
         Duration::from_secs(highest.unwrap_or_else(|| limit_above(LONG_POLL)))
     }
 
     /// The limits that this replica has learned, in seconds, for the other replicas.
-    pub(crate) fn own(&mut self, now: Duration) -> BTreeMap<String, u64> {
+    pub(crate) fn learned(&mut self, now: Duration) -> BTreeMap<String, u64> {
         if now >= self.period_start + PERIOD {
             self.period_start = now;
             self.services.retain(|_, waits| waits.end_period(now));
         }
+
         let services = self.services.iter();
         services
             .filter_map(|(service, waits)| Some((service.to_string(), waits.limit()?)))
@@ -86,9 +88,9 @@ impl HangLimits {
 
     /// Replaces the limits of the other replicas.
     pub(crate) fn set_others<'a>(&mut self, limits: impl Iterator<Item = (&'a String, &'a u64)>) {
-        self.of_others.clear();
+        self.peer_limits.clear();
         for (service, limit) in limits {
-            let highest = self.of_others.entry(service.clone()).or_default();
+            let highest = self.peer_limits.entry(service.clone()).or_default();
             *highest = (*highest).max(*limit);
         }
     }
@@ -130,26 +132,27 @@ impl Waits {
 
     /// The limit in seconds. `None` without an answer to learn from.
     fn limit(&self) -> Option<u64> {
-        let longest = self.main()?.recent.quantile(1.0)?;
-        Some(
-            if Some(longest) >= BOUNDS_US.last().copied().map(Duration::from_micros) {
-                NO_LIMIT
-            } else if self.has_long_polls() {
-                limit_above(LONG_POLL)
-            } else {
-                limit_above(longest)
-            },
-        )
+        let longest = self.baseline()?.recent.quantile(1.0)?;
+        let highest_bound = BOUNDS_US.last().copied().map(Duration::from_micros);
+
+        let limit = if Some(longest) >= highest_bound {
+            NO_LIMIT
+        } else if self.has_long_polls() {
+            limit_above(LONG_POLL)
+        } else {
+            limit_above(longest)
+        };
+        Some(limit)
     }
 
     /// Whether a call that was cancelled after this wait has failed.
     pub(crate) fn is_unusual(&self, wait: Duration) -> bool {
-        let usual = |share| {
-            self.main()
-                .and_then(|main| main.recent.quantile(share))
+        let quantile = |share| {
+            self.baseline()
+                .and_then(|baseline| baseline.recent.quantile(share))
                 .unwrap_or_default()
         };
-        wait >= CANCELLED_MIN.max(usual(0.5) * FAR).max(usual(0.99))
+        wait >= CANCELLED_MIN.max(quantile(0.5) * FAR).max(quantile(0.99))
     }
 
     /// Late in a rollout the canary has most answers. Its calls that hang look like long polls, but
@@ -160,11 +163,12 @@ impl Waits {
             .values()
             .filter(|group| group.recent.calls() >= ANSWERS_MIN);
         groups
-            .chain(self.main())
+            .chain(self.baseline())
             .all(|group| group.long_poll_at.is_some())
     }
 
-    fn main(&self) -> Option<&Group> {
+    /// The group with most answers.
+    fn baseline(&self) -> Option<&Group> {
         self.0.values().max_by_key(|group| group.recent.calls())
     }
 }
@@ -204,7 +208,7 @@ mod tests {
         let alone = limits(&replicas);
         assert!(alone[0] < alone[1] && alone[1] < alone[2], "{alone:?}");
 
-        let learned = replicas.each_mut().map(|own| own.own(Duration::ZERO));
+        let learned = replicas.each_mut().map(|own| own.learned(Duration::ZERO));
         for replica in &mut replicas {
             replica.set_others(learned.iter().flatten());
         }

@@ -23,6 +23,7 @@ impl Callers {
             Some(services) => services.chunks(SERVICES_PER_PAGE_MAX as usize).collect(),
             None => vec![&[]],
         };
+
         let mut poll = Poll::default();
         for page in pages {
             let now = self.cluster.started.elapsed();
@@ -31,6 +32,7 @@ impl Callers {
                 None => self.reports.active_groups(now),
             };
             poll.add(self.cluster.id, Some(own));
+
             let request = LoadRequest {
                 services: page.iter().map(ToString::to_string).collect(),
                 all_groups: services.is_none(),
@@ -38,6 +40,7 @@ impl Callers {
                 all_dependencies: false,
             };
             let answers = self.cluster.peers.ask_all(within, &request).await;
+
             if services.is_none() {
                 let answered = answers.iter().flat_map(|(_, answer)| answer);
                 let limits = answered.flat_map(|answer| &answer.hang_limits);
@@ -52,11 +55,11 @@ impl Callers {
 
     /// All dependencies with a recent call.
     pub(crate) async fn poll_dependencies(&self, within: Duration) -> Poll {
-        let (mut poll, cluster) = (Poll::default(), &self.cluster);
-        poll.add(
-            cluster.id,
-            Some(self.reports.all_dependencies(cluster.started.elapsed())),
-        );
+        let cluster = &self.cluster;
+        let mut poll = Poll::default();
+        let own = self.reports.all_dependencies(cluster.started.elapsed());
+        poll.add(cluster.id, Some(own));
+
         let request = LoadRequest {
             all_dependencies: true,
             ..LoadRequest::default()

@@ -138,33 +138,27 @@ impl Reports {
                 load.unreachable = 0;
             }
         }
+
         // Faults come first, so that the other calls of the report count for the identity too.
         loads.sort_by_cached_key(|(_, reported)| Reverse(reported.load.faults()));
+
         let mut services = self.services.lock();
-        for (
-            subject,
-            Reported {
+        for (subject, reported) in loads {
+            let Reported {
                 load,
                 table,
                 samples,
-            },
-        ) in loads
-        {
+            } = reported;
             let service = services.entry(subject.service).or_default();
-            if service.methods.count(now, &table) {
-                let groups = service
-                    .by_weight
-                    .groups
-                    .values_mut()
-                    .chain(service.by_name.groups.values_mut());
-                groups.for_each(|series| series.retain_methods(&service.methods));
-            }
+            service.count_methods(now, &table);
+
             let totals = match (subject.is_by_name, &subject.called) {
                 (false, _) => &mut service.by_weight,
                 (true, Some(_)) => &mut service.by_name,
                 // A group without instances does not make the service fail.
                 (true, None) => continue,
             };
+
             if let Some(instance) = subject.instance {
                 totals.add_to_instance(now, (subject.called, instance), &load);
                 continue;
@@ -172,6 +166,7 @@ impl Reports {
             if let Some(identity) = identity {
                 totals.add_to_identity(now, identity, &subject.called, &load);
             }
+
             let series = totals.groups.entry(subject.called).or_default();
             series.add(now, &load);
             series.add_table(&table, &service.methods);
@@ -186,14 +181,13 @@ impl Reports {
         source: &Source,
         loads: impl IntoIterator<Item = (&'a Subject, &'a Reported)>,
     ) {
-        let of_groups = loads
+        let calls = loads
             .into_iter()
-            .filter(|(subject, _)| subject.instance.is_none());
-        self.add_dependencies(
-            now,
-            of_groups
-                .map(|(subject, reported)| (source, &subject.service, Calls::of(&reported.load))),
-        );
+            .filter(|(subject, _)| subject.instance.is_none())
+            .map(|(subject, reported)| {
+                (source, &subject.service, Calls::from_load(&reported.load))
+            });
+        self.add_dependencies(now, calls);
     }
 
     /// Adds calls from releases to services. Each service must exist.
@@ -235,12 +229,15 @@ impl Reports {
     /// ready instance. Then no drain begins, which saves counting the instances.
     pub fn update_drains(&self, now: Duration, service: &Service, is_served: bool) {
         let mut drained = self.drained.lock();
-        let known = drained.remove(service.name());
-        if let Some(mut groups) = known.or_else(|| (!is_served).then(DrainedGroups::default)) {
-            groups.update(now, service);
-            if !groups.is_empty() {
-                drained.insert(service.name().clone(), groups);
-            }
+        let mut groups = match drained.remove(service.name()) {
+            Some(groups) => groups,
+            None if is_served => return,
+            None => DrainedGroups::default(),
+        };
+
+        groups.update(now, service);
+        if !groups.is_empty() {
+            drained.insert(service.name().clone(), groups);
         }
     }
 
@@ -258,6 +255,7 @@ impl Reports {
         else {
             return;
         };
+
         by_weight.retain_groups(&keep);
         by_name.retain_groups(&keep);
         if by_weight.groups.is_empty() && by_weight.scraped.is_empty() && by_name.groups.is_empty()
@@ -304,7 +302,7 @@ impl Reports {
                 .chain(totals.scraped_messages(now))
                 .collect()
         });
-        response.hang_limits = self.hang_limits.lock().own(now);
+        response.hang_limits = self.hang_limits.lock().learned(now);
         response
     }
 
@@ -318,7 +316,8 @@ impl Reports {
             // One service at a time, because the Raft thread takes this lock.
             let services = self.services.lock();
             let service = services.get(name)?;
-            let (by_weight, by_name) = (rows(&service.by_weight), rows(&service.by_name));
+            let by_weight = rows(&service.by_weight);
+            let by_name = rows(&service.by_name);
             (!by_weight.is_empty() || !by_name.is_empty()).then(|| ServiceLoadTotals {
                 service: name.to_string(),
                 by_weight,
@@ -329,6 +328,23 @@ impl Reports {
             services: services.collect(),
             process_id: self.process_id,
             ..LoadResponse::default()
+        }
+    }
+}
+
+// === impl ServiceTotals ===
+
+impl ServiceTotals {
+    /// Counts the methods of a report. The groups keep only the methods that the service keeps.
+    fn count_methods(&mut self, now: Duration, table: &Table) {
+        if !self.methods.count(now, table) {
+            return;
+        }
+
+        let by_weight = self.by_weight.groups.values_mut();
+        let by_name = self.by_name.groups.values_mut();
+        for series in by_weight.chain(by_name) {
+            series.retain_methods(&self.methods);
         }
     }
 }
@@ -365,6 +381,7 @@ impl Totals {
                 errors.fold(0, u64::saturating_add)
             });
         }
+
         let groups = self.identities.entry(identity.to_owned()).or_default();
         let load = Load {
             latency_total: Duration::ZERO,
@@ -375,28 +392,31 @@ impl Totals {
     }
 
     fn messages(&self, now: Duration, table: TablePeriod) -> impl Iterator<Item = LoadTotals> {
-        let of_group =
+        let message =
             move |(called, series): (&Called, &Series)| group_message(now, called, series);
+
         let instances = self
             .instances
             .iter()
             .map(move |((called, id), series)| LoadTotals {
                 instance_id: id.to_string(),
-                ..of_group((called, series))
+                ..message((called, series))
             });
+
         let identities = self.identities.iter().flat_map(move |(identity, groups)| {
             groups.iter().map(move |group| LoadTotals {
                 identity: identity.clone(),
-                ..of_group(group)
+                ..message(group)
             })
         });
+
         let groups = self.groups.iter().map(move |(called, series)| LoadTotals {
             methods: series.table(now, table),
             samples: match table {
                 TablePeriod::Total => series.samples.to_messages(),
                 _ => Vec::new(),
             },
-            ..of_group((called, series))
+            ..message((called, series))
         });
         groups
             .chain(instances)

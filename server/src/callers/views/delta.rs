@@ -43,15 +43,19 @@ pub enum Extent {
 impl Step {
     /// Compares two views of a service. Instances with the same address in memory are equal.
     pub fn between(old: &ServiceView, new: &ServiceView) -> Step {
-        let (before, after) = (old.effective_route(), new.effective_route());
+        let before = old.effective_route();
+        let after = new.effective_route();
         let same_route = Arc::ptr_eq(before, after);
+
         let groups = changed_groups(old, new);
         let instances = changed_instances(&old.instances, &new.instances);
         let is_routine = old.route_revision == new.route_revision
             && groups.is_empty()
             && !instances.is_empty()
-            && (instances.keys())
+            && instances
+                .keys()
                 .all(|id| is_routine(old.instances.get(id), new.instances.get(id)));
+
         Step {
             from: old.revision.0,
             to: new.revision.0,
@@ -77,6 +81,7 @@ impl Step {
         self.address_reuse |= next.address_reuse;
         self.canary |= next.canary;
         self.is_routine &= next.is_routine;
+
         self.groups.extend(next.groups.iter().cloned());
         for (id, extent) in &next.instances {
             let known = self.instances.entry(id.clone()).or_insert(*extent);
@@ -99,8 +104,9 @@ fn changed_groups(old: &ServiceView, new: &ServiceView) -> BTreeSet<GroupName> {
     if old.groups == new.groups {
         return BTreeSet::new();
     }
-    let (before, after): (BTreeSet<_>, BTreeSet<_>) =
-        (old.groups.iter().collect(), new.groups.iter().collect());
+
+    let before: BTreeSet<_> = old.groups.iter().collect();
+    let after: BTreeSet<_> = new.groups.iter().collect();
     let changed = before.symmetric_difference(&after);
     changed.map(|(name, _)| name.clone()).collect()
 }
@@ -108,7 +114,8 @@ fn changed_groups(old: &ServiceView, new: &ServiceView) -> BTreeSet<GroupName> {
 /// The instances that changed. Both lists are sorted by id.
 fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<InstanceId, Extent> {
     let mut changed = BTreeMap::new();
-    let (mut olds, mut news) = (old.iter().peekable(), new.iter().peekable());
+    let mut olds = old.iter().peekable();
+    let mut news = new.iter().peekable();
     loop {
         let (extent, instance) = match (olds.peek(), news.peek()) {
             (None, None) => return changed,
@@ -127,11 +134,9 @@ fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<I
             }
             _ => (Some(Extent::Whole), news.next()),
         };
-        changed.extend(
-            extent
-                .zip(instance.map(|instance| instance.id().clone()))
-                .map(|(e, id)| (id, e)),
-        );
+        if let (Some(extent), Some(instance)) = (extent, instance) {
+            changed.insert(instance.id().clone(), extent);
+        }
     }
 }
 

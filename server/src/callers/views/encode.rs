@@ -26,6 +26,7 @@ pub fn encode_view(view: &ServiceView) -> Encoded {
         .iter()
         .map(|registered| instance(registered))
         .collect();
+
     let mut update = trimtab_proto::view::encode(message);
     let frame = convert::frame(&v1::ResolveResponse {
         result: Some(v1::resolve_response::Result::View(update.clone())),
@@ -61,7 +62,7 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
         revision: step.to,
         digest,
         rules: step.rules.then_some(v1::Rules { rules: route.rules }),
-        policy: route.policy.filter(|_| step.policy),
+        policy: if step.policy { route.policy } else { None },
         route_revision: if step.route_revision {
             view.route_revision.0
         } else {
@@ -79,6 +80,7 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
         delta.weights = route.weights;
         delta.bucket_order = route.bucket_order;
     }
+
     for name in &step.groups {
         match view.groups.binary_search_by(|(group, _)| group.cmp(name)) {
             Ok(at) => delta.groups.push(v1::Group {
@@ -88,6 +90,7 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
             Err(_) => delta.removed_groups.push(name.to_string()),
         }
     }
+
     for (id, extent) in &step.instances {
         match (view.instances.get(id), extent) {
             (None, _) => delta.removed_instances.push(id.to_string()),

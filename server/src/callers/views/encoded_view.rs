@@ -114,15 +114,18 @@ impl PublishedView {
 
     fn follow(&mut self, before: &PublishedView) {
         let step = Step::between(&before.view, &self.view);
+
         // If no caller has needed the digest yet, it is not computed here either.
         if let Some(digest) = before.digest.get() {
             let digest = digest
-                .wrapping_sub(before.part(&step))
-                .wrapping_add(self.part(&step));
+                .wrapping_sub(before.digest_part(&step))
+                .wrapping_add(self.digest_part(&step));
             self.digest = OnceLock::from(digest);
         }
+
         self.steps = before.steps.clone();
         self.steps.push_back(Arc::new(step));
+
         let named_max = (self.view.instances.len() / STEPS_PART_OF_VIEW).max(STEP_INSTANCES_MIN);
         let mut named: usize = self.steps.iter().map(|step| step.instances.len()).sum();
         while self.steps.len() > named_max.max(STEPS_MIN) || named > named_max {
@@ -166,8 +169,10 @@ impl PublishedView {
     /// Computes a value that all callers share. For a large view this takes some 100 ms, and other
     /// threads wait for the result.
     fn compute_once<'a, T>(&self, value: &'a OnceLock<T>, compute: impl FnOnce() -> T) -> &'a T {
-        let is_large = self.is_large();
-        (value.get()).unwrap_or_else(|| long_work::run(is_large, || value.get_or_init(compute)))
+        match value.get() {
+            Some(known) => known,
+            None => long_work::run(self.is_large(), || value.get_or_init(compute)),
+        }
     }
 
     /// The encoded delta from `revision`. It is encoded once. `None` if the whole view has to be
@@ -181,15 +186,17 @@ impl PublishedView {
         if deltas.values().map(Bytes::len).sum::<usize>() >= DELTAS_BYTES_MAX {
             return None;
         }
+
         let mut steps = self.steps.iter().skip(first);
         let mut step = Step::clone(steps.next()?);
-        steps.for_each(|next| step.extend(next));
-        let ack_after = ack_after(self.callers)
-            * if step.is_routine {
-                ROUTINE_ACK_FACTOR
-            } else {
-                1
-            };
+        for next in steps {
+            step.extend(next);
+        }
+
+        let mut ack_after = ack_after(self.callers);
+        if step.is_routine {
+            ack_after *= ROUTINE_ACK_FACTOR;
+        }
         let bytes = encode::encode_delta(&step, &self.view, self.digest(), ack_after);
         deltas.insert(revision, bytes.clone());
         Some(bytes)
@@ -197,11 +204,12 @@ impl PublishedView {
 
     /// The view for callers that use the name `GROUP.SERVICE`. It is computed once: each client can
     /// ask for it at any rate, and a service can have thousands of instances.
-    pub(crate) fn of_group(&self, group: &GroupName) -> Option<Arc<Published>> {
+    pub(crate) fn group_view(&self, group: &GroupName) -> Option<Arc<Published>> {
         let mut groups = self.groups.lock();
         if let Some(known) = groups.get(group) {
             return Some(Arc::clone(known));
         }
+
         let mut view = PublishedView::after(None, self.view.of_group(group)?, 0);
         view.share_encoder(Some(self));
         let published = Arc::new(Published::Present(Box::new(view)));
@@ -210,7 +218,7 @@ impl PublishedView {
     }
 
     /// The part of the digest that the step changes.
-    fn part(&self, step: &Step) -> u64 {
+    fn digest_part(&self, step: &Step) -> u64 {
         let instances = step.instances.keys();
         let changed = instances.filter_map(|id| self.view.instances.get(id));
         changed.fold(encode::head_digest(&self.view), |sum, instance| {
@@ -245,6 +253,7 @@ impl Published {
             Published::Present(present) => Some(present),
         }
     }
+
     /// Whether the service exists and has this group.
     pub fn has_group(&self, group: &GroupName) -> bool {
         self.present().is_some_and(|present| {

@@ -63,7 +63,7 @@ pub struct CoveredGroup<'a> {
 
 impl Coverage<'_> {
     /// Decides for all instances of a view.
-    pub fn of(view: &ServiceView) -> Coverage<'_> {
+    pub fn new(view: &ServiceView) -> Coverage<'_> {
         Coverage::among(view, |_| true)
     }
 
@@ -78,13 +78,15 @@ impl Coverage<'_> {
         for instance in view.instances.iter().filter(|instance| reaches(instance)) {
             let index = groups.binary_search_by(|group| group.name.cmp(instance.group()));
             if let Ok(index) = index {
-                groups[index].take(instance);
+                groups[index].add_instance(instance);
             }
         }
+
         let ready = first_level(&groups, |group| group.ready_capacity);
         let known = first_level(&groups, |group| group.capacity);
         let trusts_suspect = ready == Level::Nothing || are_suspect_alive(&groups, known);
         let level = if trusts_suspect { known } else { ready };
+
         for group in &mut groups {
             let capacity = if trusts_suspect {
                 group.capacity
@@ -100,6 +102,7 @@ impl Coverage<'_> {
             };
             group.leave_suspect_out();
         }
+
         Coverage {
             level,
             trusts_suspect,
@@ -121,7 +124,7 @@ impl<'a> CoveredGroup<'a> {
         }
     }
 
-    fn take(&mut self, instance: &'a Arc<Instance>) {
+    fn add_instance(&mut self, instance: &'a Arc<Instance>) {
         let capacity = u64::from(instance.capacity());
         match instance.status() {
             Status::Ready => self.ready_capacity += capacity,

@@ -19,7 +19,7 @@ pub(super) type Position = (u16, u64);
 #[derive(Debug, Default)]
 pub(super) struct Listeners {
     next: u64,
-    all: BTreeMap<Position, Arc<Listener>>,
+    by_position: BTreeMap<Position, Arc<Listener>>,
     /// `None` if all were woken since the last change.
     pass: Option<Pass>,
 }
@@ -48,20 +48,20 @@ impl Listeners {
     pub(super) fn add(&mut self, listener: Arc<Listener>) -> Position {
         let position = (listener.notifier.port, self.next);
         self.next += 1;
-        self.all.insert(position, listener);
+        self.by_position.insert(position, listener);
         position
     }
 
     pub(super) fn remove(&mut self, position: Position) {
-        self.all.remove(&position);
+        self.by_position.remove(&position);
     }
 
     pub(super) fn len(&self) -> usize {
-        self.all.len()
+        self.by_position.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.by_position.is_empty()
     }
 
     /// Records a change of the service. Returns whether it begins a pass.
@@ -70,7 +70,7 @@ impl Listeners {
             pass.must_repeat |= pass.next > Position::default();
             return false;
         }
-        self.pass = (!self.all.is_empty()).then(Pass::default);
+        self.pass = (!self.by_position.is_empty()).then(Pass::default);
         self.pass.is_some()
     }
 
@@ -79,10 +79,12 @@ impl Listeners {
         let Some(pass) = self.pass.take() else {
             return false;
         };
-        let mut rest = self.all.range(pass.next..);
+
+        let mut rest = self.by_position.range(pass.next..);
         for (_, listener) in rest.by_ref().take(WAKE_BATCH) {
             listener.notify();
         }
+
         self.pass = match rest.next() {
             Some((&next, _)) => Some(Pass { next, ..pass }),
             None => pass.must_repeat.then(Pass::default),
@@ -130,7 +132,10 @@ mod tests {
         }
         // Reads the notifications, and returns their number.
         let read = |listeners: &Listeners| {
-            listeners.all.values().for_each(|listener| listener.rearm());
+            listeners
+                .by_position
+                .values()
+                .for_each(|listener| listener.rearm());
             std::iter::from_fn(|| notifier.pop()).count()
         };
         assert!(listeners.changed());

@@ -13,6 +13,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::sleep;
+use tracing::debug;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::source::SourceNamespace;
 use trimtab_registry::state::Registry;
@@ -91,8 +92,12 @@ impl Views {
     async fn refresh_groups(&self) {
         loop {
             sleep(REFRESH_INTERVAL).await;
-            let outdated = self.services.iter().filter(|entry| entry.is_outdated());
-            let outdated: Vec<ServiceName> = outdated.map(|entry| entry.key().clone()).collect();
+            let outdated: Vec<ServiceName> = self
+                .services
+                .iter()
+                .filter(|entry| entry.is_outdated())
+                .map(|entry| entry.key().clone())
+                .collect();
             for name in outdated {
                 self.latest(&name);
                 yield_now().await;
@@ -176,9 +181,11 @@ impl Views {
     /// The view of the group that is named as `GROUP.SERVICE`.
     fn group(&self, name: &ServiceName) -> Option<Arc<Published>> {
         let (group, service) = name.as_group_of_service()?;
-        let service = self.services.get(&service)?.latest();
-        let service = service.present().filter(|_| service.is_service())?;
-        service.of_group(&group)
+        let latest = self.services.get(&service)?.latest();
+        if !latest.is_service() {
+            return None;
+        }
+        latest.present()?.group_view(&group)
     }
 
     pub fn services(&self) -> BTreeSet<ServiceName> {
@@ -202,12 +209,14 @@ impl Views {
         let listener = Arc::new(Listener::new(service, notifier));
         // It may be the name of a group.
         let unknown = || WatchedService::new(1);
+
         // The listener is added while the entry is locked, so that `forget` does not remove the
         // entry as unused.
         let entry = self.services.entry(service.clone()).or_insert_with(unknown);
         let watched = Arc::clone(&entry);
         let position = watched.listeners().add(Arc::clone(&listener));
         drop(entry);
+
         listener.notify();
         Subscription {
             position,
@@ -236,7 +245,9 @@ impl Views {
             }
             groups.extend(self.followed_groups(registry, service, before.as_deref()));
         }
+
         self.revision.store(revision, Ordering::Release);
+
         for name in groups {
             let watched = self.services.get(&name);
             if let Some(watched) = watched.map(|watched| Arc::clone(&watched)) {
@@ -278,15 +289,17 @@ impl Views {
         service: &ServiceName,
         before: Option<&Published>,
     ) -> Vec<ServiceName> {
-        let ended = before.and_then(Published::present).into_iter();
-        let ended = ended.flat_map(|published| published.view.groups.iter().map(|group| &group.0));
-        let groups = registry.service(service).into_iter();
-        let groups = groups.flat_map(|service| service.groups().map(|group| &group.name));
-        let groups: BTreeSet<&GroupName> = groups.chain(ended).collect();
-        let names = groups
+        let mut groups: BTreeSet<&GroupName> = BTreeSet::new();
+        if let Some(current) = registry.service(service) {
+            groups.extend(current.groups().map(|group| &group.name));
+        }
+        if let Some(before) = before.and_then(Published::present) {
+            groups.extend(before.view.groups.iter().map(|(name, _)| name));
+        }
+
+        groups
             .into_iter()
-            .filter_map(|group| service.of_group(group));
-        names
+            .filter_map(|group| service.of_group(group))
             .filter(|name| self.services.contains_key(name))
             .collect()
     }
@@ -314,7 +327,19 @@ impl Views {
             None => (None, 0),
         };
         let before = latest.as_ref().and_then(|published| published.present());
-        let mut published = PublishedView::after(before.filter(|_| callers > 0), view, callers);
+
+        // The event is logged before callers are woken, so it comes before their acks.
+        debug!(
+            %service,
+            revision = view.revision.0,
+            route_revision = view.route_revision.0,
+            callers,
+            "view published"
+        );
+
+        // Only callers need the difference from the view before.
+        let base = if callers > 0 { before } else { None };
+        let mut published = PublishedView::after(base, view, callers);
         published.share_encoder(before);
         self.set(service, Published::Present(Box::new(published)));
     }
@@ -335,11 +360,13 @@ impl Views {
         let before = entry.replace(published);
         let watched = Arc::clone(&entry);
         drop(entry);
+
         self.wake(watched);
         if before.is_service() != exists {
             self.service_list
                 .send_modify(|count| *count = count.wrapping_add(1));
         }
+
         // A large view is dropped without a lock.
         drop(before);
     }

@@ -24,12 +24,15 @@ pub(super) async fn readmit(
     let id = request.id;
     let known = cluster.raft.status().borrow().members.clone();
     let old_disk = known.membership.get(id).map(|member| member.disk_id);
+
     let mut steps = Vec::new();
     if !runs_with(&cluster, id, old_disk).await {
         // Nothing is removed before the replica is known to wait.
         let member = find_waiting(&cluster, &known.membership, &request).await?;
         let lost_disk = old_disk.filter(|disk_id| *disk_id != member.disk_id);
-        steps.extend(lost_disk.map(|disk_id| Change::RemoveDisk { id, disk_id }));
+        if let Some(disk_id) = lost_disk {
+            steps.push(Change::RemoveDisk { id, disk_id });
+        }
         steps.push(Change::Add { id, member });
     } else if !known.is_learner(id) {
         return Err(Status::failed_precondition(format!(
@@ -37,6 +40,7 @@ pub(super) async fn readmit(
              replace its data, first start it with an empty data directory"
         )));
     }
+
     let mut changed = false;
     for step in steps {
         changed |= change(&cluster, step, &request.actor, &request.reason, &identity).await?;
@@ -68,7 +72,10 @@ async fn find_waiting(
         _ if !request.address.is_empty() => request.address.clone(),
         (Some(address), _) => address,
         // The configuration is newer than the log.
-        (None, Some(former)) => (cluster.peers.configured_address(id)).unwrap_or(former.to_owned()),
+        (None, Some(former)) => cluster
+            .peers
+            .configured_address(id)
+            .unwrap_or(former.to_owned()),
         (None, None) => {
             return Err(Status::not_found(format!(
                 "replica {id} is no member of this cluster, and no former one. To add it: trimtab \
@@ -76,6 +83,7 @@ async fn find_waiting(
             )));
         }
     };
+
     let (found, member) = identify_new_replica(cluster, &address).await?;
     if found != id {
         return Err(Status::failed_precondition(format!(

@@ -13,7 +13,7 @@ use super::LeaseSettings;
 use super::clock::LeaseTime;
 use super::expiry_stats::ExpiryStats;
 use super::mass_expiry_guard::MassExpiry;
-use super::state::{Granted, LeaderTerm, Lease, Next, NextCheck};
+use super::state::{Granted, LeaderTerm, Lease, Next, NextCheck, Silence};
 use super::table::LeaseTable;
 
 /// Maximum number of leases that one call of [`Leases::propose`] checks. To check so many takes
@@ -76,7 +76,7 @@ impl Leases {
                 leaving,
             } => {
                 let granted = Granted {
-                    ttl: lasts(*ttl),
+                    ttl: ttl_duration(*ttl),
                     zone: zone.clone(),
                     leaving: *leaving,
                     suspect_since: None,
@@ -109,11 +109,12 @@ impl Leases {
             leader_term: self.leader_term,
             ..Self::new(self.settings)
         };
+
         for service in registry.services() {
             for instance in service.leased_instances() {
                 let key = instance.lease_key(service.name());
                 let granted = Granted {
-                    ttl: lasts(instance.ttl()),
+                    ttl: ttl_duration(instance.ttl()),
                     zone: instance.zone().clone(),
                     leaving: service.is_leaving(instance),
                     suspect_since: instance.suspect_since(),
@@ -121,6 +122,7 @@ impl Leases {
                 self.grant(now, &key, granted);
             }
         }
+
         for key in registry.with_reused_address() {
             self.address_reused(now, key);
         }
@@ -143,13 +145,14 @@ impl Leases {
         &self.reused
     }
 
+    /// Stops leading. All mass-expiry protections end.
     pub fn follow(&mut self) {
         self.leading = None;
         self.leader_term.number += 1;
         for service in std::mem::take(&mut self.unsettled) {
             let due = self.stats.get_mut(&service).map(ExpiryStats::reset);
             for key in due.into_iter().flatten() {
-                // The next leader checks it first.
+                // If this replica leads again, it checks this lease first.
                 self.leases.check_at(&key, LeaseTime::default());
             }
         }
@@ -168,6 +171,7 @@ impl Leases {
                 lease.renew(now, via);
                 continue;
             }
+
             let was_silent = lease.is_silent();
             self.update(key, |lease| lease.renew(now, via));
             if was_silent {
@@ -201,11 +205,23 @@ impl Leases {
     }
 
     pub fn mass_expiries(&self, now: LeaseTime) -> Vec<MassExpiry> {
-        let stats = self.unsettled.iter();
-        stats
+        self.unsettled
+            .iter()
             .filter_map(|name| Some((name, self.stats.get(name)?)))
             .flat_map(|(name, stats)| stats.mass_expiries(name, now, &self.settings))
             .collect()
+    }
+
+    /// The leases whose removal this protection delays.
+    pub(crate) fn delayed_by(&self, protection: &MassExpiry) -> Vec<LeaseKey> {
+        match self.stats.get(&protection.service) {
+            Some(stats) => stats.due_in(&protection.scope),
+            None => Vec::new(),
+        }
+    }
+
+    pub(crate) fn silence(&self, now: LeaseTime, key: &LeaseKey) -> Option<Silence> {
+        self.leases.get(key).map(|lease| lease.silence(now))
     }
 
     fn address_reused(&mut self, now: LeaseTime, key: LeaseKey) {
@@ -229,6 +245,7 @@ impl Leases {
         self.suspects += usize::from(lease.is_suspect());
         let stats = self.stats.entry(key.service.clone()).or_default();
         stats.add(&lease.counted());
+
         let next_check = match lease.next(now, &self.settings) {
             Next::Wait(next_check) => next_check,
             _ => now,
@@ -248,6 +265,7 @@ impl Leases {
     fn ended(&mut self, key: &LeaseKey, lease: &Lease) {
         self.reused.remove(key);
         self.suspects -= usize::from(lease.is_suspect());
+
         if let Some(stats) = self.stats.get_mut(&key.service) {
             let counted = lease.counted();
             if let Some(since) = lease.due() {
@@ -272,12 +290,15 @@ impl Leases {
         let Some(lease) = self.leases.get_mut(key) else {
             return;
         };
+
         let before = lease.counted();
         let due = lease.due();
+
         self.suspects -= usize::from(lease.is_suspect());
         lease.enter(self.leader_term);
         change(lease);
         self.suspects += usize::from(lease.is_suspect());
+
         let after = lease.counted();
         if let Some(stats) = self.stats.get_mut(&key.service) {
             if let Some(since) = due {
@@ -287,6 +308,7 @@ impl Leases {
                 stats.replace(&before, &after);
             }
         }
+
         if due.is_some() {
             self.leases.check_at(key, LeaseTime::default());
         }
@@ -300,6 +322,8 @@ impl Leases {
             let Some(key) = self.leases.take_check(now) else {
                 return;
             };
+
+            // The empty change moves the lease into the current leader term.
             self.update(&key, |_| {});
             let Some(lease) = self.leases.get(&key) else {
                 continue;
@@ -331,8 +355,10 @@ impl Leases {
             if stats.is_quiet() {
                 self.unsettled.remove(&service);
             }
+
             for key in due {
-                let next = (self.leases.get(&key)).map(|lease| lease.next(now, &self.settings));
+                let lease = self.leases.get(&key);
+                let next = lease.map(|lease| lease.next(now, &self.settings));
                 self.await_answer(now, &key, |lease| lease.mark_expiring(now));
                 if let Some(Next::Expire(suspect_since)) = next {
                     changes.expire.push(Expiry { key, suspect_since });
@@ -348,6 +374,7 @@ impl Leases {
         let (Some(lease), Some(stats)) = (self.leases.get_mut(&key), stats) else {
             return;
         };
+
         let since = lease.fall_due(now);
         self.unsettled.insert(key.service.clone());
         stats.add_due(lease.counted().domain, since, lease.ttl(), key);
@@ -360,6 +387,6 @@ impl Leases {
     }
 }
 
-fn lasts(ttl: Ttl) -> Duration {
+fn ttl_duration(ttl: Ttl) -> Duration {
     Duration::from_millis(ttl.as_millis())
 }

@@ -43,19 +43,23 @@ impl KeepaliveSource {
     }
 
     pub(crate) fn replica(self) -> Option<u64> {
-        let is_one = self != Self::NONE_YET && self != Self::NONE_IN_TERM;
-        is_one.then_some(self.0)
+        let is_replica = self != Self::NONE_YET && self != Self::NONE_IN_TERM;
+        is_replica.then_some(self.0)
     }
 }
 
 impl FailureDomain {
+    fn is_in(&self, scope: &Scope) -> bool {
+        self.scopes().any(|other| other == *scope)
+    }
+
     fn scopes(&self) -> impl Iterator<Item = Scope> {
         let by_replica = match self.source {
             KeepaliveSource::NONE_IN_TERM => Some(Scope::NoKeepaliveInTerm),
             source => source.replica().map(Scope::Replica),
         };
-        let named = !self.zone.as_str().is_empty();
-        let zone = named.then(|| Scope::Zone(self.zone.clone()));
+        let has_zone = !self.zone.as_str().is_empty();
+        let zone = has_zone.then(|| Scope::Zone(self.zone.clone()));
         [Some(Scope::Service), zone, by_replica]
             .into_iter()
             .flatten()
@@ -68,6 +72,12 @@ struct Protection {
     since: LeaseTime,
     /// Time since which the number of silent leases is below the limits again.
     recovered_at: Option<LeaseTime>,
+}
+
+impl Protection {
+    fn times_out_at(&self, settings: &LeaseSettings) -> LeaseTime {
+        self.since.after(settings.mass_expiry_hold)
+    }
 }
 
 /// Counts the leases of one service.
@@ -168,6 +178,17 @@ impl ExpiryStats {
         self.due.values().map(BTreeSet::len).sum()
     }
 
+    /// The leases of a scope that are due for removal.
+    pub(crate) fn due_in(&self, scope: &Scope) -> Vec<LeaseKey> {
+        let mut keys = Vec::new();
+        for (domain, due) in &self.due {
+            if domain.as_ref().is_some_and(|domain| domain.is_in(scope)) {
+                keys.extend(due.iter().map(|(_, key)| key.clone()));
+            }
+        }
+        keys
+    }
+
     /// Whether no lease is due and no protection is active.
     pub(crate) fn is_quiet(&self) -> bool {
         self.due.is_empty() && self.protections.is_empty()
@@ -190,15 +211,13 @@ impl ExpiryStats {
         count: usize,
     ) -> Vec<LeaseKey> {
         self.update_protections(now, settings);
+
         let mut taken = Vec::new();
         let mut due = std::mem::take(&mut self.due);
         for (domain, leases) in &mut due {
-            let is_held = domain.iter().flat_map(FailureDomain::scopes).any(|scope| {
-                let protection = self.protections.get(&scope);
-                protection.is_some_and(|protection| {
-                    protection.since.after(settings.mass_expiry_hold) > now
-                })
-            });
+            let is_held = domain
+                .as_ref()
+                .is_some_and(|domain| self.is_protected(domain, now, settings));
             while taken.len() < count
                 && let Some((since, _)) = leases.first()
                 && *since < now
@@ -207,6 +226,7 @@ impl ExpiryStats {
                 taken.extend(leases.pop_first().map(|(_, key)| key));
             }
         }
+
         due.retain(|_, leases| !leases.is_empty());
         self.due = due;
         if self.due.is_empty() {
@@ -215,52 +235,70 @@ impl ExpiryStats {
         taken
     }
 
+    /// Whether one of the scopes of a failure domain has a protection that has not timed out.
+    fn is_protected(
+        &self,
+        domain: &FailureDomain,
+        now: LeaseTime,
+        settings: &LeaseSettings,
+    ) -> bool {
+        domain
+            .scopes()
+            .filter_map(|scope| self.protections.get(&scope))
+            .any(|protection| protection.times_out_at(settings) > now)
+    }
+
     /// Starts and ends protections.
     fn update_protections(&mut self, now: LeaseTime, settings: &LeaseSettings) {
         if settings.mass_expiry_hold.is_zero() {
             return;
         }
-        let waiting: BTreeSet<Scope> = (self.due.keys().flatten())
+
+        let waiting: BTreeSet<Scope> = self
+            .due
+            .keys()
+            .flatten()
             .flat_map(FailureDomain::scopes)
             .collect();
-        let alarmed = self.protections.keys().cloned();
-        let scopes: BTreeSet<Scope> = alarmed.chain(waiting.iter().cloned()).collect();
+        let protected = self.protections.keys().cloned();
+        let scopes: BTreeSet<Scope> = protected.chain(waiting.iter().cloned()).collect();
+
         let service = self.tally(&Scope::Service);
         for scope in scopes {
             let tally = self.tally(&scope);
             let is_mass_loss = tally.is_mass_loss(&scope, service, settings);
-            let waits = waiting.contains(&scope);
+            let has_due_leases = waiting.contains(&scope);
+
             let Some(protection) = self.protections.get_mut(&scope) else {
-                if is_mass_loss && waits {
-                    let since = now;
-                    self.protections.insert(
-                        scope,
-                        Protection {
-                            since,
-                            recovered_at: None,
-                        },
-                    );
+                if is_mass_loss && has_due_leases {
+                    let protection = Protection {
+                        since: now,
+                        recovered_at: None,
+                    };
+                    self.protections.insert(scope, protection);
                 }
                 continue;
             };
-            let has_timed_out = protection.since.after(settings.mass_expiry_hold) <= now;
+
+            let has_timed_out = protection.times_out_at(settings) <= now;
             if is_mass_loss {
                 protection.recovered_at = None;
                 // A protection that timed out stays, so that the same loss does not start another
                 // one.
-                if !waits && !has_timed_out {
+                if !has_due_leases && !has_timed_out {
                     self.protections.remove(&scope);
                 }
                 continue;
             }
+
             let recovered_at = *protection.recovered_at.get_or_insert(now);
-            if has_timed_out || !waits || recovered_at.after(self.longest_ttl) <= now {
+            if has_timed_out || !has_due_leases || recovered_at.after(self.longest_ttl) <= now {
                 self.protections.remove(&scope);
             }
         }
     }
 
-    /// Active protections. Each delayed lease counts in one of them.
+    /// Lists the active protections. One is left out if earlier ones have all its delayed leases.
     pub(crate) fn mass_expiries(
         &self,
         service: &ServiceName,
@@ -274,22 +312,23 @@ impl ExpiryStats {
                 by_scope.entry(scope).or_default().push((domain, due.len()));
             }
         }
+
         let mut reported: BTreeSet<&FailureDomain> = BTreeSet::new();
         let mut mass_expiries = Vec::new();
         for (scope, protection) in &self.protections {
-            let end = protection.since.after(settings.mass_expiry_hold);
-            let recovered_at = protection
-                .recovered_at
-                .map(|recovered_at| recovered_at.after(self.longest_ttl));
-            let ends_in = recovered_at
-                .map_or(end, |recovered_at| recovered_at.min(end))
-                .since(now);
+            let mut end = protection.times_out_at(settings);
+            if let Some(recovered_at) = protection.recovered_at {
+                end = end.min(recovered_at.after(self.longest_ttl));
+            }
+            let ends_in = end.since(now);
+
             let delayed = by_scope.remove(scope).unwrap_or_default();
             let is_new = delayed.iter().any(|(domain, _)| !reported.contains(domain));
             if ends_in.is_zero() || !is_new {
                 continue;
             }
             reported.extend(delayed.iter().map(|(domain, _)| domain));
+
             let tally = self.tally(scope);
             mass_expiries.push(MassExpiry {
                 service: service.clone(),
@@ -297,7 +336,7 @@ impl ExpiryStats {
                 delayed: delayed.iter().map(|(_, count)| count).sum(),
                 silent: tally.silent,
                 leases: tally.leases,
-                common: common(scope, delayed.iter().map(|(domain, _)| *domain)),
+                common: common_scopes(scope, delayed.iter().map(|(domain, _)| *domain)),
                 age: now.since(protection.since),
                 ends_in,
                 is_ending: protection.recovered_at.is_some(),
@@ -308,7 +347,10 @@ impl ExpiryStats {
 }
 
 /// The scopes that all failure domains share, except `known`.
-fn common<'a>(known: &Scope, mut domains: impl Iterator<Item = &'a FailureDomain>) -> Vec<Scope> {
+fn common_scopes<'a>(
+    known: &Scope,
+    mut domains: impl Iterator<Item = &'a FailureDomain>,
+) -> Vec<Scope> {
     let mut shared: Vec<Scope> = domains
         .next()
         .into_iter()
@@ -316,7 +358,7 @@ fn common<'a>(known: &Scope, mut domains: impl Iterator<Item = &'a FailureDomain
         .collect();
     shared.retain(|scope| scope != known && *scope != Scope::Service);
     for domain in domains {
-        shared.retain(|scope| domain.scopes().any(|of| of == *scope));
+        shared.retain(|scope| domain.is_in(scope));
     }
     shared
 }

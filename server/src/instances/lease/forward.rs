@@ -17,7 +17,7 @@ use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
 
 /// Time in which a follower collects keepalives for one message to the leader.
-const GATHER: Duration = Duration::from_millis(20);
+const GATHER_TIME: Duration = Duration::from_millis(20);
 /// Capacity of the queue of messages to forward. While it is full, keepalive streams and their
 /// instances wait.
 const QUEUE_MAX: usize = 4_096;
@@ -59,8 +59,8 @@ struct Batch {
 }
 
 impl Batch {
-    fn add(&mut self, relayed: Forwarded) {
-        match relayed {
+    fn add(&mut self, forwarded: Forwarded) {
+        match forwarded {
             // The stream has ended.
             Forwarded::Renewed(_, answer) if answer.is_closed() => {}
             Forwarded::Renewed(leases, answer) => {
@@ -78,12 +78,12 @@ impl Batch {
     fn answer(self, lost: &[LeaseKey]) {
         let lost: HashSet<&LeaseKey> = lost.iter().collect();
         for (leases, answer) in self.waiting {
-            let its_own = leases
+            let lost_of_stream = leases
                 .into_iter()
                 .filter(|lease| lost.contains(lease))
                 .collect();
             // The stream may have ended.
-            let _ = answer.send(its_own);
+            let _ = answer.send(lost_of_stream);
         }
     }
 }
@@ -92,24 +92,31 @@ impl Forwarder {
     /// Runs until all keepalive streams have ended.
     pub async fn run(mut self, lessor: Arc<LessorTask>, handle: Handle, peers: Peers) {
         while let Some(first) = self.0.recv().await {
-            let mut batch = Batch::default();
-            batch.add(first);
-            let gathered = tokio::time::sleep(GATHER);
-            tokio::pin!(gathered);
-            while !batch.is_full() {
-                tokio::select! {
-                    () = &mut gathered => break,
-                    relayed = self.0.recv() => match relayed {
-                        Some(relayed) => batch.add(relayed),
-                        None => break,
-                    },
-                }
-            }
+            let batch = self.gather(first).await;
             // Dropping an undelivered batch reports the failure to its streams.
             if let Some(lost) = deliver(&batch, &lessor, &handle, &peers).await {
                 batch.answer(&lost);
             }
         }
+    }
+
+    /// Collects messages for [`GATHER_TIME`], or until the batch is full.
+    async fn gather(&mut self, first: Forwarded) -> Batch {
+        let mut batch = Batch::default();
+        batch.add(first);
+
+        let gathered = tokio::time::sleep(GATHER_TIME);
+        tokio::pin!(gathered);
+        while !batch.is_full() {
+            tokio::select! {
+                () = &mut gathered => break,
+                forwarded = self.0.recv() => match forwarded {
+                    Some(forwarded) => batch.add(forwarded),
+                    None => break,
+                },
+            }
+        }
+        batch
     }
 }
 
@@ -128,15 +135,18 @@ async fn deliver(
         renewed: batch.renewed.iter().map(convert::lease_ref).collect(),
         broken: batch.broken.iter().map(convert::lease_ref).collect(),
     };
+
     let mut status = handle.status();
     let delivered = async {
         loop {
-            let known = leadership(&status.borrow_and_update());
-            // An instance may reach only this replica, so its keepalives pass in either case.
+            let known = Leadership::new(&status.borrow_and_update());
+            // An instance may reach no other replica. So its keepalives are forwarded even if this
+            // replica does not serve.
             let leader = match handle.health().borrow().serving {
-                Serving::Yes => known.0.filter(|leader| *leader != handle.id()),
+                Serving::Yes => known.leader.filter(|leader| *leader != handle.id()),
                 Serving::No { leader } => Some(leader),
             };
+
             tokio::select! {
                 lost = ask(leader, &request, batch, lessor, handle, peers) => {
                     if let Some(lost) = lost {
@@ -151,13 +161,25 @@ async fn deliver(
     timeout(TIMEOUT, delivered).await.ok()
 }
 
-/// The leader, and whether this replica leads and has applied all leases.
-fn leadership(status: &ConsensusStatus) -> (Option<u64>, bool) {
-    (status.leader(), status.leads_up_to_date)
+/// The part of the consensus status that decides where a batch goes.
+#[derive(Clone, Copy, PartialEq)]
+struct Leadership {
+    leader: Option<u64>,
+    /// Whether this replica leads and has applied all leases.
+    leads_up_to_date: bool,
 }
 
-async fn changed_from(known: (Option<u64>, bool), status: &mut watch::Receiver<ConsensusStatus>) {
-    let changed = status.wait_for(|status| leadership(status) != known);
+impl Leadership {
+    fn new(status: &ConsensusStatus) -> Self {
+        Self {
+            leader: status.leader(),
+            leads_up_to_date: status.leads_up_to_date,
+        }
+    }
+}
+
+async fn changed_from(known: Leadership, status: &mut watch::Receiver<ConsensusStatus>) {
+    let changed = status.wait_for(|status| Leadership::new(status) != known);
     if changed.await.is_err() {
         // Consensus has ended: nothing changes any more.
         std::future::pending().await
@@ -178,13 +200,15 @@ async fn ask(
         lessor.lock().on_stream_closed(handle.id(), &batch.broken);
         return Some(lost);
     }
+
     let answer = peers
         .forward_keepalives(leader?, request.clone())
         .await
         .ok()?;
-    let lost = answer.lost.iter();
-    Some(
-        lost.filter_map(|lease| convert::lease_key(lease).ok())
-            .collect(),
-    )
+    let lost = answer
+        .lost
+        .iter()
+        .filter_map(|lease| convert::lease_key(lease).ok())
+        .collect();
+    Some(lost)
 }

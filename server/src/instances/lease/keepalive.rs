@@ -7,14 +7,14 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
-use tracing::warn;
+use tracing::{debug, warn};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::state::Registry;
 
 use crate::instances::lease::forward::{ForwardSender, Forwarded};
-use crate::instances::lease::lessor_task::LessorTask;
+use crate::instances::lease::lessor_task::{self, LessorTask};
 use crate::raft::handle::Handle;
 use crate::wall_clock;
 
@@ -68,11 +68,12 @@ impl Streams {
         let Some(service) = registry.service(service) else {
             return false;
         };
-        let instances = service
+        let leases: HashSet<LeaseKey> = service
             .leased_instances()
-            .filter(|instance| instance.group() == group);
-        let leases = instances.map(|instance| instance.lease_key(service.name()));
-        let leases: HashSet<LeaseKey> = leases.collect();
+            .filter(|instance| instance.group() == group)
+            .map(|instance| instance.lease_key(service.name()))
+            .collect();
+
         let key = (service.name().clone(), group.clone());
         let at_most = service
             .group(group)
@@ -82,6 +83,7 @@ impl Streams {
             self.draining.begin(Instant::now(), key, at_most, leases);
             return false;
         }
+
         self.draining.end(&key);
         self.retiring.extend(leases);
         true
@@ -139,7 +141,8 @@ impl KeepaliveStreams {
         self.notices.subscribe()
     }
 
-    /// As [`LessorTask::with_reused_address`].
+    /// The leases whose instances must send a keepalive now, because another process registered
+    /// their address.
     pub fn with_reused_address<'a>(
         &self,
         leases: impl Iterator<Item = &'a LeaseKey>,
@@ -164,10 +167,14 @@ impl KeepaliveStreams {
     /// Wakes [`KeepaliveStreams::routes`] if an operator changed the route of one of these
     /// services.
     pub fn published(&self, registry: &Registry, changed: &[&ServiceName]) {
-        let services = changed.iter().filter_map(|name| registry.service(name));
-        let by_operators = services.filter(|service| service.history().len() > 1);
-        let newest = by_operators.map(|service| service.route_revision().0).max();
-        let newest = newest.unwrap_or_default();
+        let newest = changed
+            .iter()
+            .filter_map(|name| registry.service(name))
+            .filter(|service| service.history().len() > 1)
+            .map(|service| service.route_revision().0)
+            .max()
+            .unwrap_or_default();
+
         self.routed.send_if_modified(|known| {
             let is_newer = newest > *known;
             *known = newest.max(*known);
@@ -220,14 +227,18 @@ impl KeepaliveStreams {
     pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken: usize) {
         let mut streams = self.streams();
         streams.open = streams.open.saturating_sub(1);
+
         let mut abandoned = Vec::new();
         for (position, lease) in leases.into_iter().enumerate() {
             if streams.holders.get(&lease) == Some(&stream) {
                 streams.holders.remove(&lease);
-                abandoned.extend((position < broken).then_some(lease));
+                if position < broken {
+                    abandoned.push(lease);
+                }
             }
         }
         drop(streams);
+
         if broken > 0 && !self.lessor.was_paused() {
             self.report_broken(abandoned);
         }
@@ -239,12 +250,15 @@ impl KeepaliveStreams {
 
     /// Handles applied events of the log.
     pub fn applied(&self, registry: &Registry, events: &[Event]) {
+        lessor_task::log_applied(events);
+
         let mut has_notice = false;
         let mut streams = self.streams();
         streams
             .takeovers
             .applied(Instant::now(), wall_clock::now_ms(), events);
         streams.expired.applied(events);
+
         for event in events {
             match event {
                 Event::GroupRetiring { service, group } => {
@@ -267,6 +281,7 @@ impl KeepaliveStreams {
             }
         }
         drop(streams);
+
         if has_notice {
             self.wake_streams();
         }
@@ -276,11 +291,15 @@ impl KeepaliveStreams {
         let mut streams = self.streams();
         streams.retiring.clear();
         streams.drained.clear();
+
         let mut retiring = HashSet::new();
         for service in registry.services() {
-            let drained = service.drains().filter_map(|(id, _)| service.instance(id));
-            let drained = drained.map(|instance| instance.lease_key(service.name()));
+            let drained = service
+                .drains()
+                .filter_map(|(id, _)| service.instance(id))
+                .map(|instance| instance.lease_key(service.name()));
             streams.drained.extend(drained);
+
             for group in service.groups().filter(|group| group.retiring) {
                 streams.retire(registry, service.name(), &group.name);
                 retiring.insert((service.name().clone(), group.name.clone()));
@@ -288,6 +307,7 @@ impl KeepaliveStreams {
         }
         streams.draining.retain(&retiring);
         drop(streams);
+
         self.wake_streams();
     }
 
@@ -352,6 +372,7 @@ impl KeepaliveStreams {
         if let Some(lost) = self.lessor.renew(handle, self.id, &leases).await {
             return Ok(lost);
         }
+
         let (answer, answered) = oneshot::channel();
         let forwarded = Forwarded::Renewed(leases, answer);
         self.forwarder.send(forwarded).await.map_err(|_| NoLeader)?;
@@ -360,9 +381,19 @@ impl KeepaliveStreams {
 
     /// Tells the leader that the keepalive stream of these leases broke.
     fn report_broken(&self, leases: Vec<LeaseKey>) {
+        for key in &leases {
+            debug!(
+                service = %key.service,
+                instance = %key.instance,
+                lease = %key.lease,
+                "keepalive stream broke"
+            );
+        }
+
         if leases.is_empty() || self.lessor.lock().on_stream_closed(self.id, &leases) {
             return;
         }
+
         // The leases expire later if the queue is full.
         if self.forwarder.try_send(Forwarded::Broken(leases)).is_err() {
             warn!("too many keepalives wait to be forwarded; broken streams were not reported");

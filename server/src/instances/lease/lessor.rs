@@ -9,6 +9,7 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::state::Registry;
 
 use super::expiry::LEASES_PER_COMMAND_MAX;
+use super::state::Silence;
 use super::{LeaseClock, LeaseSettings, Leases};
 use crate::instances::lease::mass_expiry_guard::MassExpiry;
 
@@ -20,7 +21,8 @@ pub struct Lessor {
     leases: Leases,
     /// The term in which this replica leads.
     leading: Option<u64>,
-    late: u32,
+    /// Number of calls of [`Lessor::propose`] in a row that were not [`ON_TIME`].
+    late_steps: u32,
 }
 
 /// A longer time between two calls means that the process did not run. Keepalives may wait in its
@@ -88,13 +90,17 @@ impl Lessor {
     /// The next command to propose, if there is one. `elapsed` is the time since the last call.
     pub fn propose(&mut self, elapsed: Duration) -> Option<Command> {
         let now = self.clock.advance(elapsed);
-        self.late = if elapsed > ON_TIME {
-            self.late.saturating_add(1)
+
+        self.late_steps = if elapsed > ON_TIME {
+            self.late_steps.saturating_add(1)
         } else {
             0
         };
-        let is_stalled = (1..=LATE_STEPS_MAX).contains(&self.late);
-        self.leading.filter(|_| !is_stalled)?;
+        let is_stalled = (1..=LATE_STEPS_MAX).contains(&self.late_steps);
+        if is_stalled || self.leading.is_none() {
+            return None;
+        }
+
         self.leases.propose(now)
     }
 
@@ -105,6 +111,16 @@ impl Lessor {
 
     pub fn mass_expiries(&self) -> Vec<MassExpiry> {
         self.leases.mass_expiries(self.clock.now())
+    }
+
+    /// The leases whose removal this protection delays.
+    pub(crate) fn delayed_by(&self, protection: &MassExpiry) -> Vec<LeaseKey> {
+        self.leases.delayed_by(protection)
+    }
+
+    /// Describes the missing keepalives of a lease. `None` if the lease does not exist.
+    pub(crate) fn silence(&self, key: &LeaseKey) -> Option<Silence> {
+        self.leases.silence(self.clock.now(), key)
     }
 
     /// Numbers of leases, and of SUSPECT leases.

@@ -1,15 +1,16 @@
 //! Runs the lessor in real time, and proposes the expiries that it decides.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
-use tracing::{debug, info, warn};
+use tracing::{Level, debug, enabled, info, warn};
 use trimtab_registry::command::{Command, ExpireLeases};
+use trimtab_registry::event::{Event, InstanceChange, InstanceChangeKind};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 
@@ -81,10 +82,13 @@ impl LessorTask {
         if !handle.can_serve() {
             return None;
         }
+
         let missing = self.lock().renew(via, leases)?;
         if missing.is_empty() {
             return Some(missing);
         }
+
+        // A former leader may not know the newest leases, so it must prove that it still leads.
         handle.read_barrier().await.ok()?;
         self.lock().renew(via, &missing)
     }
@@ -111,29 +115,36 @@ impl LessorTask {
         let mut ticks = ticks(CHECK_INTERVAL);
         let mut last = Instant::now();
         let mut protections = BTreeMap::new();
+        let mut held = HashSet::new();
         loop {
             ticks.tick().await;
-            // A pause is a long time between two calls.
+
+            // The detector must be called regularly: it takes a long gap for a pause.
             self.was_paused();
             let elapsed = last.elapsed();
             last = Instant::now();
+
             let (proposed, mut mass_expiries) = {
                 let mut lessor = self.lock();
                 (lessor.propose(elapsed), lessor.mass_expiries())
             };
             mass_expiries.sort_by_key(|expiry| Reverse(expiry.delayed));
             self.mass_expiries.store(Arc::new(mass_expiries.clone()));
+            self.log_held_leases(&mut held, &mass_expiries);
             log_protections(&mut protections, mass_expiries);
+
             let Some(mut command) = proposed else {
                 continue;
             };
             if let Command::ExpireLeases(changes) = &mut command {
                 changes.at_ms = wall_clock::now_ms();
                 log_changes(changes);
+                self.log_reasons(changes);
             }
             if Lessor::may_have_more(&command) {
                 ticks.reset_after(REST_INTERVAL);
             }
+
             let handle = handle.clone();
             // Not awaited here: a slow log must not stop the lease clock.
             tokio::spawn(async move {
@@ -143,13 +154,131 @@ impl LessorTask {
             });
         }
     }
+
+    /// Logs why each of these changes is proposed.
+    fn log_reasons(&self, changes: &ExpireLeases) {
+        // Without the debug log, the lock that Raft needs is not taken again.
+        if !enabled!(Level::DEBUG) {
+            return;
+        }
+
+        for key in &changes.suspect {
+            self.log_silence(
+                key,
+                "keepalives missed: proposing that the lease is suspect",
+            );
+        }
+        for expiry in &changes.expire {
+            self.log_silence(
+                &expiry.key,
+                "no keepalive within the TTL: proposing the removal",
+            );
+        }
+        for key in &changes.revive {
+            log_lease(key, "keepalives are back: proposing to revive the lease");
+        }
+    }
+
+    fn log_silence(&self, key: &LeaseKey, message: &str) {
+        let Some(silence) = self.lock().silence(key) else {
+            return;
+        };
+        debug!(
+            service = %key.service,
+            instance = %key.instance,
+            lease = %key.lease,
+            silent_ms = silence.duration.as_millis(),
+            ttl_ms = silence.ttl.as_millis(),
+            via_replica = silence.via,
+            missed_grace = silence.missed_grace,
+            "{message}"
+        );
+    }
+
+    /// Logs each lease once when mass-expiry protection begins to delay its removal. `logged` has
+    /// the leases that were delayed at the last check.
+    fn log_held_leases(&self, logged: &mut HashSet<LeaseKey>, protections: &[MassExpiry]) {
+        if !enabled!(Level::DEBUG) {
+            return;
+        }
+
+        let before = std::mem::take(logged);
+        for protection in protections {
+            let delayed = self.lock().delayed_by(protection);
+            for key in delayed {
+                if !before.contains(&key) && !logged.contains(&key) {
+                    debug!(
+                        service = %key.service,
+                        instance = %key.instance,
+                        lease = %key.lease,
+                        reason = %protection.reason(),
+                        "removal held by mass-expiry protection"
+                    );
+                }
+                logged.insert(key);
+            }
+        }
+    }
+}
+
+/// Logs what applied log entries did to leases and instances. Each replica does so.
+pub(super) fn log_applied(events: &[Event]) {
+    if !enabled!(Level::DEBUG) {
+        return;
+    }
+
+    for event in events {
+        match event {
+            Event::LeaseGranted { key, ttl, .. } => debug!(
+                service = %key.service,
+                instance = %key.instance,
+                lease = %key.lease,
+                ttl_ms = ttl.as_millis(),
+                "lease granted"
+            ),
+            Event::LeaseSuspected { key, .. } => log_lease(key, "lease is suspect"),
+            Event::LeaseRevived { key } => log_lease(key, "lease revived"),
+            Event::LeaseEnded { key } => log_lease(key, "lease ended"),
+            Event::AddressReused { key } => {
+                log_lease(
+                    key,
+                    "another process has registered the address of the instance",
+                );
+            }
+            Event::InstancesChanged(change) => log_removals(change),
+            _ => {}
+        }
+    }
+}
+
+fn log_removals(change: &InstanceChange) {
+    if change.kind == InstanceChangeKind::Registered {
+        return;
+    }
+
+    for instance in &change.instances {
+        debug!(
+            service = %change.service,
+            instance = %instance.id(),
+            revision = %change.revision,
+            reason = ?change.kind,
+            "instance removed"
+        );
+    }
+}
+
+fn log_lease(key: &LeaseKey, message: &str) {
+    debug!(service = %key.service, instance = %key.instance, lease = %key.lease, "{message}");
 }
 
 fn log_changes(changes: &ExpireLeases) {
     let expired = changes.expire.iter().map(|expiry| &expiry.key);
-    let keys = expired.chain(&changes.suspect).chain(&changes.revive);
-    let names = keys.map(|key| format!("{}/{}", key.service, key.instance));
-    let names: Vec<String> = names.take(LOGGED_MAX).collect();
+    let names: Vec<String> = expired
+        .chain(&changes.suspect)
+        .chain(&changes.revive)
+        .take(LOGGED_MAX)
+        .map(|key| format!("{}/{}", key.service, key.instance))
+        .collect();
     info!(
         removed = changes.expire.len(),
         suspected = changes.suspect.len(),
@@ -166,13 +295,16 @@ fn log_protections(
 ) {
     let key = |expiry: MassExpiry| ((expiry.service.clone(), expiry.scope.clone()), expiry);
     let active: BTreeMap<_, _> = active.into_iter().map(key).collect();
+
     let began = active.iter().filter(|(key, _)| !known.contains_key(key));
     for (_, expiry) in began.take(LOGGED_MAX) {
         warn!(service = %expiry.service, delayed = expiry.delayed, reason = %expiry.reason(), "removals are delayed");
     }
+
     let ended = known.iter().filter(|(key, _)| !active.contains_key(key));
     for (_, expiry) in ended.take(LOGGED_MAX) {
         info!(service = %expiry.service, after_ms = expiry.age.as_millis(), "removals are not delayed any more");
     }
+
     *known = active;
 }

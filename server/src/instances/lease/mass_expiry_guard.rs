@@ -43,7 +43,8 @@ impl Tally {
         service: Tally,
         settings: &LeaseSettings,
     ) -> bool {
-        let (silent, leases) = (u64::from(self.silent), u64::from(self.leases));
+        let silent = u64::from(self.silent);
+        let leases = u64::from(self.leases);
         let by_replica = matches!(scope, Scope::Replica(_) | Scope::NoKeepaliveInTerm);
         self.silent >= settings.mass_expiry_min
             && silent * 100 > leases * u64::from(settings.mass_expiry_share)
@@ -51,6 +52,7 @@ impl Tally {
     }
 }
 
+/// An active mass-expiry protection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MassExpiry {
     pub service: ServiceName,
@@ -108,7 +110,9 @@ impl MassExpiry {
         if self.is_ending {
             reason.push_str("; some send keepalives again, and the others get more time");
         }
-        let (delayed, seconds) = (self.delayed, self.ends_in.as_secs_f64().ceil());
+
+        let delayed = self.delayed;
+        let seconds = self.ends_in.as_secs_f64().ceil();
         reason.push_str(&format!(
             "; the removal of {delayed} is delayed for {seconds} s at most, or until they send keepalives"
         ));

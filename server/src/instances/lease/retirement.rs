@@ -16,22 +16,23 @@ use crate::instances::lease::keepalive::KeepaliveStreams;
 use crate::tasks::ticks;
 
 /// Callers report their calls at this interval.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until it is cancelled.
 pub(crate) async fn end_drains(keepalives: Arc<KeepaliveStreams>, collector: Arc<AckCollector>) {
-    let mut ticks = ticks(LOOK_INTERVAL);
+    let mut ticks = ticks(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
         for group in keepalives.draining() {
             let (service, name) = &group;
             let callers = collector.collect(slice::from_ref(service)).await;
             let is_idle = callers.is_idle(service, name);
-            if is_idle
-                || keepalives
+            let is_time_over = || {
+                keepalives
                     .drain_left(&group)
                     .is_some_and(|left| left.is_zero())
-            {
+            };
+            if is_idle || is_time_over() {
                 info!(%service, group = %name, is_idle, "the instances of a group stop");
                 keepalives.end_drain(&group);
             }

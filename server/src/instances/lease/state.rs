@@ -91,6 +91,18 @@ pub(crate) enum Next {
     Expire(Revision),
 }
 
+/// The missing keepalives of a lease. The debug log gives them as the reason for a decision.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Silence {
+    /// Time since the lease was last renewed.
+    pub(crate) duration: Duration,
+    pub(crate) ttl: Duration,
+    /// The replica through which the last keepalive came, if one came in this leader term.
+    pub(crate) via: Option<u64>,
+    /// Whether it has missed the earlier deadline that a broken stream or a reused address sets.
+    pub(crate) missed_grace: bool,
+}
+
 impl Lease {
     /// Creates a lease that counts as renewed `now`.
     pub(crate) fn new(now: LeaseTime, leader_term: LeaderTerm, granted: Granted) -> Self {
@@ -126,8 +138,8 @@ impl Lease {
 
     /// Whether its keepalives stopped: it is SUSPECT, or SUSPECT was proposed.
     pub(crate) fn is_silent(&self) -> bool {
-        let is = self.flags();
-        is.suspect_pending || (is.suspect_since.is_some() && !is.returned)
+        let flags = self.flags();
+        flags.suspect_pending || (flags.suspect_since.is_some() && !flags.returned)
     }
 
     /// Whether it is SUSPECT in the applied state.
@@ -139,15 +151,25 @@ impl Lease {
         Duration::from_millis(u64::from(self.ttl_ms))
     }
 
+    pub(crate) fn silence(&self, now: LeaseTime) -> Silence {
+        Silence {
+            duration: now.since(self.renewed),
+            ttl: self.ttl(),
+            via: self.source.replica(),
+            missed_grace: self.flags().renew_by.is_some_and(|by| by <= now),
+        }
+    }
+
     pub(crate) fn is_expiring(&self) -> bool {
         self.flags().expiring
     }
 
     /// The time at which it became due for removal, if it is.
     pub(crate) fn due(&self) -> Option<LeaseTime> {
-        self.flags()
-            .due
-            .filter(|_| self.next_check == NextCheck::Due)
+        match self.next_check {
+            NextCheck::Due => self.flags().due,
+            NextCheck::At(_) => None,
+        }
     }
 
     /// Marks the lease as due for removal. Returns the time since which it is due.
@@ -159,9 +181,9 @@ impl Lease {
 
     /// How mass-expiry protection counts it.
     pub(crate) fn counted(&self) -> Counted {
-        let is = self.flags();
-        let belongs = !is.leaving && !is.expiring;
-        let domain = belongs.then(|| FailureDomain {
+        let flags = self.flags();
+        let is_counted = !flags.leaving && !flags.expiring;
+        let domain = is_counted.then(|| FailureDomain {
             zone: self.zone.clone(),
             source: self.source,
         });
@@ -267,22 +289,23 @@ impl Lease {
 
     /// The next change, as of `now`.
     pub(crate) fn next(&self, now: LeaseTime, settings: &LeaseSettings) -> Next {
-        let is = self.flags();
-        let answer_by = is
-            .proposed
-            .map(|proposed| proposed.at.after(settings.retry));
-        if let Some(answer_by) = answer_by.filter(|by| *by > now) {
-            return Next::Wait(answer_by);
+        let flags = self.flags();
+        if let Some(proposed) = flags.proposed {
+            let answer_by = proposed.at.after(settings.retry);
+            if answer_by > now {
+                return Next::Wait(answer_by);
+            }
         }
-        let (deadline, then) = match is.suspect_since {
-            Some(_) if is.returned => return Next::Revive,
+
+        let (deadline, then) = match flags.suspect_since {
+            Some(_) if flags.returned => return Next::Revive,
             Some(since) => {
                 let over = self.renewed.after(self.ttl());
                 (over, Next::Expire(since))
             }
             None => {
                 let silent = self.renewed.after(self.ttl() * 2 / 3);
-                let deadline = is.renew_by.map_or(silent, |by| by.min(silent));
+                let deadline = flags.renew_by.map_or(silent, |by| by.min(silent));
                 (deadline, Next::Suspect)
             }
         };

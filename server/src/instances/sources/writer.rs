@@ -44,18 +44,24 @@ impl SourceWriter {
             let _lock = self.lock().await?;
             self.write_locked(set).await
         });
-        (written.await).map_err(|error| Status::unavailable(error.to_string()))?
+        written
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?
     }
 
     /// Removes the instances that the source has of services that are not in its list.
     pub(crate) async fn remove_others(self, kept: SourceServices) -> Result<(), Status> {
         // The last active stream may have added a service just now.
         drop(self.lock().await?);
+
         let registry = self.cluster.raft.registry();
         let kept: BTreeSet<String> = kept.services.into_iter().collect();
-        let names = registry.services_of(&self.key.source);
-        let names = names.map(|service| service.name().to_string());
-        let others: Vec<String> = names.filter(|name| !kept.contains(name)).collect();
+        let others: Vec<String> = registry
+            .services_of(&self.key.source)
+            .map(|service| service.name().to_string())
+            .filter(|name| !kept.contains(name))
+            .collect();
+
         for service in others {
             let empty = ServiceInstances {
                 service,
@@ -73,7 +79,10 @@ impl SourceWriter {
             lock.map_err(|reason| ended(&self.cluster, reason))
         };
         let guard = lock()?.lock_owned().await;
-        lock().map(|_| guard)
+
+        // The stream may have been replaced while it waited.
+        lock()?;
+        Ok(guard)
     }
 
     async fn write_locked(&self, set: ServiceInstances) -> Result<SyncResult, Status> {
@@ -89,14 +98,21 @@ impl SourceWriter {
                 return Ok(result);
             }
         };
-        let (handle, at_ms) = (&self.cluster.raft, wall_clock::now_ms());
-        let is_of_use = |known: &KnownService| {
-            (known.route.as_ref()).is_some_and(|route| route.cluster_id != handle.cluster_id())
-        };
-        let known = set.known.filter(is_of_use);
-        let known = known.map(|known| convert::reported_service(known, at_ms));
 
-        let mut put = self.valid(&service, set.instances, &mut result.refused);
+        let handle = &self.cluster.raft;
+        let at_ms = wall_clock::now_ms();
+        let is_from_other_cluster = |known: &KnownService| {
+            known
+                .route
+                .as_ref()
+                .is_some_and(|route| route.cluster_id != handle.cluster_id())
+        };
+        let known = set
+            .known
+            .filter(is_from_other_cluster)
+            .map(|known| convert::reported_service(known, at_ms));
+
+        let mut put = self.valid_instances(&service, set.instances, &mut result.refused);
         if self.key.source.is_link() {
             for local in handle.registry().take_local_addresses(&service, &mut put) {
                 let reason = format!(
@@ -119,39 +135,53 @@ impl SourceWriter {
         };
         let parts = handle.read(|registry| registry.difference(complete));
         for mut part in parts.await? {
-            part.remove.retain(|id| {
-                self.registered(&part.service, id).is_some_and(|instance| {
-                    instance.origin().is_some_and(|origin| {
-                        self.instances
-                            .sources
-                            .knows(&self.key, &origin.from.namespace)
-                    })
-                })
-            });
-            // A command that changes nothing stays out of the log.
-            let plan = move |registry: &Registry| {
-                let command = Command::SyncInstances(part);
-                registry.plan(&command).map(|outcome| (command, outcome))
-            };
-            let (command, mut outcome) = handle.read(plan).await?.map_err(from_rejection)?;
-            if matches!(outcome, Outcome::Synced { changed: true, .. }) {
-                outcome = handle.propose(command).await?;
-            }
-            let Outcome::Synced {
-                revision,
-                refused: rejections,
-                ..
-            } = outcome
-            else {
-                return Err(unexpected_outcome(&outcome));
-            };
-            result.revision = revision.0;
-            let rejections = rejections.iter();
-            (result.refused).extend(
-                rejections.map(|(id, reason)| refused(id.as_str(), &advice::text(&reason.into()))),
-            );
+            part.remove.retain(|id| self.may_remove(&part.service, id));
+            self.write_part(part, &mut result).await?;
         }
         Ok(result)
+    }
+
+    /// Writes one part of the difference. Adds its revision and its refused instances to `result`.
+    async fn write_part(&self, part: SyncInstances, result: &mut SyncResult) -> Result<(), Status> {
+        let handle = &self.cluster.raft;
+
+        // A command that changes nothing stays out of the log.
+        let plan = move |registry: &Registry| {
+            let command = Command::SyncInstances(part);
+            registry.plan(&command).map(|outcome| (command, outcome))
+        };
+        let (command, mut outcome) = handle.read(plan).await?.map_err(from_rejection)?;
+        if matches!(outcome, Outcome::Synced { changed: true, .. }) {
+            outcome = handle.propose(command).await?;
+        }
+
+        let Outcome::Synced {
+            revision,
+            refused: rejections,
+            ..
+        } = outcome
+        else {
+            return Err(unexpected_outcome(&outcome));
+        };
+        result.revision = revision.0;
+        for (id, reason) in &rejections {
+            result
+                .refused
+                .push(refused(id.as_str(), advice::text(&reason.into())));
+        }
+        Ok(())
+    }
+
+    /// A stream may remove an instance only if it knows all instances of that namespace.
+    fn may_remove(&self, service: &ServiceName, id: &InstanceId) -> bool {
+        let Some(instance) = self.registered(service, id) else {
+            return false;
+        };
+        instance.origin().is_some_and(|origin| {
+            self.instances
+                .sources
+                .knows(&self.key, &origin.from.namespace)
+        })
     }
 
     fn registered(&self, service: &ServiceName, id: &InstanceId) -> Option<Arc<Instance>> {
@@ -171,19 +201,19 @@ impl SourceWriter {
     ) -> Option<SourceInstance> {
         if wire.keep_attributes {
             let sent = wire.instance.as_mut()?;
-            let (stored, status) = (
-                self.registered(service, &sent.id.parse().ok()?)?,
-                sent.status,
-            );
+            let stored = self.registered(service, &sent.id.parse().ok()?)?;
+
+            let status = sent.status;
             *sent = convert::instance(&stored);
-            (sent.status, sent.capacity) = (status, stored.declared_capacity().get());
+            sent.status = status;
+            sent.capacity = stored.declared_capacity().get();
             wire.tls = stored.tls_identity().is_some();
         }
         Some(wire)
     }
 
     /// Converts the instances. Adds those that cannot be used to `invalid`.
-    fn valid(
+    fn valid_instances(
         &self,
         service: &ServiceName,
         instances: Vec<SourceInstance>,
@@ -194,20 +224,24 @@ impl SourceWriter {
             let wire = self
                 .with_attributes(service, wire)
                 .ok_or("its attributes are not known")?;
-            let instance = convert::synced_instance(service, wire);
-            let instance = instance.map_err(|invalid| invalid.to_string())?;
+            let instance =
+                convert::synced_instance(service, wire).map_err(|invalid| invalid.to_string())?;
             if !ids.insert(instance.id.clone()) {
                 return Err("its id must occur only once".to_owned());
             }
             let too_large = self.cluster.size_refusal(service, &instance.group);
             too_large.map_or(Ok(instance), Err)
         };
-        let checked = instances.into_iter().filter_map(|wire| {
+
+        let mut valid = Vec::new();
+        for wire in instances {
             let id = id_of(&wire);
-            let checked = check(wire).map_err(|reason| invalid.push(refused(&id, reason)));
-            checked.ok()
-        });
-        checked.collect()
+            match check(wire) {
+                Ok(instance) => valid.push(instance),
+                Err(reason) => invalid.push(refused(&id, reason)),
+            }
+        }
+        valid
     }
 }
 

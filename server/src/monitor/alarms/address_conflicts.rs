@@ -12,8 +12,13 @@ const DESCRIBED_MAX: usize = 3;
 /// Returns an alarm for each address that two processes registered, if the registry cannot decide
 /// which one has it.
 pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) -> Vec<Alarm> {
-    let all = (claims.iter().map(of_claim)).chain(conflicts.iter().filter_map(of_conflict));
-    let mut alarms: Vec<Alarm> = all.take(DESCRIBED_MAX).collect();
+    let mut alarms: Vec<Alarm> = claims
+        .iter()
+        .map(claim_alarm)
+        .chain(conflicts.iter().filter_map(conflict_alarm))
+        .take(DESCRIBED_MAX)
+        .collect();
+
     let more = (conflicts.len() + claims.len()).saturating_sub(DESCRIBED_MAX);
     if more > 0 {
         let message = format!("several processes registered {more} more addresses of this service");
@@ -22,11 +27,13 @@ pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) ->
     alarms
 }
 
-fn of_conflict(conflict: &AddressConflict) -> Option<Alarm> {
+fn conflict_alarm(conflict: &AddressConflict) -> Option<Alarm> {
     let (correct_service, correct) = conflict.holder()?;
     let mut others = conflict.instances.iter();
     let (service, other) = others.find(|(_, instance)| !instance.has_process_of(correct))?;
-    let (address, id) = (&conflict.address, other.id());
+
+    let address = &conflict.address;
+    let id = other.id();
     let message = format!(
         "several processes registered address {address}: instance {id} of {service} {} and \
          instance {} of {correct_service} {}",
@@ -34,11 +41,15 @@ fn of_conflict(conflict: &AddressConflict) -> Option<Alarm> {
         correct.id(),
         correct.group(),
     );
+
     // Only a client on the host of the address proves that its process may be the one there.
     // Otherwise a service could make operators drain instances of others, by registering their
     // addresses.
-    let drain = action(Verb::Drain, service, id.as_str());
-    let action = drain.filter(|_| correct.may_take_address());
+    let action = if correct.may_take_address() {
+        action(Verb::Drain, service, id.as_str())
+    } else {
+        None
+    };
     let or = if action.is_some() { ", or" } else { "" };
     Some(Alarm {
         details: vec![format!("Calls to {id} may reach the other one")],
@@ -50,9 +61,11 @@ fn of_conflict(conflict: &AddressConflict) -> Option<Alarm> {
 
 /// The claim may be false. So the alarm names its identity, and advises the drain of a live
 /// instance only after a check.
-fn of_claim(claim: &UnprovenClaim) -> Alarm {
-    let ((service, earlier), (later_service, later)) = (&claim.earlier, &claim.later);
-    let (id, later_id) = (earlier.id(), later.id());
+fn claim_alarm(claim: &UnprovenClaim) -> Alarm {
+    let (service, earlier) = &claim.earlier;
+    let (later_service, later) = &claim.later;
+    let id = earlier.id();
+    let later_id = later.id();
     let message = format!(
         "{} registered instance {later_id} of {later_service} {} at {}, the address of instance \
          {id} of {service} {}",
@@ -61,8 +74,9 @@ fn of_claim(claim: &UnprovenClaim) -> Alarm {
         later.address(),
         earlier.group(),
     );
+
     let drain = format!("trimtab instance drain {service} {id}");
-    let (advice, drain) = if earlier.suspect_since().is_some() {
+    let (advice, next_step) = if earlier.suspect_since().is_some() {
         // The lease ends within its TTL. A drain without an end would stay when the process starts
         // again.
         let seconds = earlier.ttl().as_millis().div_ceil(1_000);
@@ -78,13 +92,14 @@ fn of_claim(claim: &UnprovenClaim) -> Alarm {
             action(Verb::Drain, later_service, later_id.as_str()),
         )
     };
+
     Alarm {
         details: vec![
             "Nothing proves that it has this address now, for example because of NAT".to_owned(),
             "Calls to one may reach the other".to_owned(),
         ],
         advice,
-        action: drain,
+        action: next_step,
         ..alarm(AlarmKind::InstanceConflict, message)
     }
 }

@@ -22,9 +22,9 @@ const ALARM_AFTER: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(crate) struct CallerFacts<'a> {
     pub(crate) count: CallerCount,
-    /// For names in the message. Empty in a list of many services.
+    /// The callers that the message can name. It is empty in a list of many services.
     pub(crate) behind: &'a [Behind<'a>],
-    /// For the reason in the message: callers of one kind reject for the same reason.
+    /// The caller whose reason the message gives. Callers of one kind reject for the same reason.
     pub(crate) rejection: Option<&'a CallerAck>,
 }
 
@@ -65,14 +65,16 @@ fn is_late(behind_for: Duration, confirms_within_seconds: u32) -> bool {
 fn names_of_late(behind: &[Behind<'_>]) -> String {
     let mut late = behind.iter().filter_map(|(caller, behind_for)| {
         let seconds = kind::profile(caller).confirms_within_seconds;
-        Some((
-            &caller.name,
-            behind_for.filter(|age| is_late(*age, seconds))?,
-        ))
+        let age = behind_for.filter(|age| is_late(*age, seconds))?;
+        Some((&caller.name, age))
     });
-    let named = late.by_ref().take(NAMED_MAX);
-    let named = named.map(|(name, age)| format!("{} for {} s", quoted(name), age.as_secs()));
-    let named = named.collect::<Vec<_>>().join(", ");
+
+    let named = late
+        .by_ref()
+        .take(NAMED_MAX)
+        .map(|(name, age)| format!("{} for {} s", quoted(name), age.as_secs()))
+        .collect::<Vec<_>>()
+        .join(", ");
     match late.count() {
         0 => named,
         more => format!("{named} and {more} more"),
@@ -81,10 +83,12 @@ fn names_of_late(behind: &[Behind<'_>]) -> String {
 
 /// One alarm for all callers that reject updates.
 pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Option<Alarm> {
-    let (kind, rejecting) = (AlarmKind::UpdatesRejected, callers.count.rejecting);
+    let rejecting = callers.count.rejecting;
     if rejecting == 0 {
         return None;
     }
+
+    let kind = AlarmKind::UpdatesRejected;
     let message =
         format!("{rejecting} of the callers reject updates and keep their last configuration");
     Some(match callers.rejection {

@@ -21,7 +21,7 @@ const SHARE_TOLERANCE: f64 = 0.01;
 
 /// The alarm for a finding. `rollback_advice` removes the advice to roll back where the
 /// registry knows better.
-pub(crate) fn of_finding(service: &ServiceName, finding: Finding) -> Alarm {
+pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
     let group = finding.subject.group().or(finding.only_release.as_ref());
     let mut raised = Alarm {
         group: group.map(ToString::to_string).unwrap_or_default(),
@@ -68,21 +68,26 @@ fn alarm_kind(kind: Kind) -> AlarmKind {
 /// Alarms about releases whose share of the calls differs much from their weight. Valid only
 /// when all counted calls are later than the last change of the route.
 pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
-    let groups = load.groups.keys().filter(|called| called.is_some());
-    let all = groups.map(|called| load.by_weight(called, Load::independent_calls));
-    let all = all.fold(0, u64::saturating_add);
-    if all == 0 {
+    let total = load
+        .groups
+        .keys()
+        .filter(|called| called.is_some())
+        .map(|called| load.by_weight(called, Load::independent_calls))
+        .fold(0, u64::saturating_add);
+    if total == 0 {
         return Vec::new();
     }
+
     let shares = view.groups.iter().filter_map(|(group, _)| {
         let calls = load.by_weight(&Some(group.clone()), Load::independent_calls);
         let intended = f64::from(view.route.weights.get(group)) / f64::from(WHOLE);
-        let seen = calls as f64 / all as f64;
+        let seen = calls as f64 / total as f64;
         let has_too_many =
-            seen > 2.0 * intended + SHARE_TOLERANCE && !may_be_chance(calls, all, intended);
-        if !has_too_many && !misses_share(calls, all, intended) {
+            seen > 2.0 * intended + SHARE_TOLERANCE && !may_be_chance(calls, total, intended);
+        if !has_too_many && !misses_share(calls, total, intended) {
             return None;
         }
+
         let message = format!(
             "{group} gets {} of the calls, and its share is {}: callers do not reach its \
                  instances, or use an older route",

@@ -18,7 +18,7 @@ const CHANGES_MAX: usize = 5;
 /// The incidents among some services.
 pub(in crate::monitor) struct Incidents {
     troubled: Troubled,
-    /// By symptom.
+    /// The likely cause of each service that only shows a symptom.
     causes: BTreeMap<ServiceName, LikelyCause>,
 }
 

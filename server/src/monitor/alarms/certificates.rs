@@ -8,14 +8,14 @@ use trimtab_proto::v1::{Alarm, AlarmKind, EndingCertificate, ReplicaStatus, Seve
 use trimtab_tls::credentials::{self, CA_FILE};
 use trimtab_tls::{Role, RoleMapping};
 
-use super::{alarm, command, of_replica};
+use super::{alarm, command, replica_alarm};
 use crate::auth::access::issue_command;
 use crate::convert;
 use crate::monitor::Monitor;
 use crate::monitor::certificates;
 
 /// Maximum number of alarms about clients.
-const IN_WORDS_MAX: usize = 10;
+const DESCRIBED_MAX: usize = 10;
 
 const DAY: u64 = 86_400;
 
@@ -27,12 +27,12 @@ const CRITICAL_SECONDS: u64 = 7 * DAY;
 
 /// The highest severity of the alarms about the certificates of this replica and of its clients.
 pub(crate) fn highest_severity(monitor: &Monitor) -> Severity {
-    let (now, status) = (credentials::now(), certificates::status(monitor));
+    let now = credentials::now();
+    let status = certificates::status(monitor);
     let clients = status.iter().flat_map(|status| &status.clients);
-    let alarms = clients
-        .map(|client| of_client(client, now))
-        .chain(of_own_files(monitor));
-    alarms
+    clients
+        .map(|client| client_alarm(client, now))
+        .chain(file_alarms(monitor))
         .map(|alarm| alarm.severity())
         .max()
         .unwrap_or_default()
@@ -67,28 +67,30 @@ fn kind_of_due(ends: u64, now: u64) -> AlarmKind {
 }
 
 /// Alarms about the certificate files of this replica.
-pub(crate) fn of_own_files(monitor: &Monitor) -> Vec<Alarm> {
+pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     let Some(tls) = monitor.net.tls.as_deref() else {
         return Vec::new();
     };
-    let (id, now) = (monitor.cluster.id, credentials::now());
-    let (loaded, directory) = (
-        tls.credentials.current(),
-        tls.credentials.directory().display(),
-    );
+    let id = monitor.cluster.id;
+    let now = credentials::now();
+    let loaded = tls.credentials.current();
+    let directory = tls.credentials.directory().display();
     let certificate = loaded.certificate();
+
     let replace = format!("Replace the files in {directory}");
     let due = |due_at: u64, ends: u64, message: String| Alarm {
         since: Some(convert::timestamp(due_at.saturating_mul(1_000))),
-        ..of_replica(id, kind_of_due(ends, now), message)
+        ..replica_alarm(id, kind_of_due(ends, now), message)
     };
+
     let mut alarms = Vec::new();
     if let Some(error) = tls.credentials.problem() {
         let message = format!(
             "replica {id} cannot use its new certificate files, and uses the earlier ones: {error}"
         );
-        alarms.push(of_replica(id, AlarmKind::CertificateInvalid, message));
+        alarms.push(replica_alarm(id, AlarmKind::CertificateInvalid, message));
     }
+
     let role = tls.roles.role(loaded.identity());
     if !matches!(role, Some(Role::Replica(named)) if named.is_none_or(|named| named == id)) {
         let message = format!(
@@ -99,9 +101,10 @@ pub(crate) fn of_own_files(monitor: &Monitor) -> Vec<Alarm> {
         alarms.push(Alarm {
             advice: replace.clone(),
             action: command(issue_command(&Role::Replica(Some(id)))),
-            ..of_replica(id, AlarmKind::CertificateInvalid, message)
+            ..replica_alarm(id, AlarmKind::CertificateInvalid, message)
         });
     }
+
     if now >= certificate.renewal_due() {
         let ends = end(certificate.not_after, now);
         let message = format!("the certificate of replica {id} {ends}");
@@ -111,6 +114,7 @@ pub(crate) fn of_own_files(monitor: &Monitor) -> Vec<Alarm> {
             ..due(certificate.renewal_due(), certificate.not_after, message)
         });
     }
+
     if now >= loaded.ca_renewal_due() {
         let ends = end(loaded.ca_not_after(), now);
         let message = format!("the CA of the certificate of replica {id} {ends}");
@@ -127,10 +131,11 @@ pub(crate) fn of_own_files(monitor: &Monitor) -> Vec<Alarm> {
 
 /// Alarms about the clients of the replicas, the first end first, and about their TLS settings.
 /// `now` is in seconds since 1970.
-pub(crate) fn of_replicas(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
+pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
     let clients = certificates::ending_clients(replicas);
-    let named = clients.iter().take(IN_WORDS_MAX);
-    let mut alarms: Vec<Alarm> = named.map(|client| of_client(client, now)).collect();
+    let named = clients.iter().take(DESCRIBED_MAX);
+    let mut alarms: Vec<Alarm> = named.map(|client| client_alarm(client, now)).collect();
+
     let more = clients.len() - alarms.len();
     if more > 0 {
         let message = format!("the certificates of {more} more identities end soon or have ended");
@@ -139,23 +144,27 @@ pub(crate) fn of_replicas(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
             ..alarm(AlarmKind::CertificateDue, message)
         });
     }
+
     alarms.extend(different_cas(replicas));
     alarms.extend(plain_text(replicas));
     alarms
 }
 
-fn of_client(client: &EndingCertificate, now: u64) -> Alarm {
-    let (identity, ends) = (&client.identity, end(client.ends, now));
+fn client_alarm(client: &EndingCertificate, now: u64) -> Alarm {
+    let identity = &client.identity;
+    let ends = end(client.ends, now);
     let raise = |kind, message: String, advice: &str| Alarm {
         advice: advice.to_owned(),
         action: issue(identity),
         ..alarm(kind, message)
     };
+
     if client.refused {
         let message =
             format!("{identity} is refused: its certificate {ends}, and the grace period is over");
         return raise(AlarmKind::CertificateExpiring, message, "Replace it");
     }
+
     if !client.served_by.is_empty() {
         let others = match client.connections.saturating_sub(1) {
             0 => String::new(),
@@ -166,6 +175,7 @@ fn of_client(client: &EndingCertificate, now: u64) -> Alarm {
         let advice = "Reload or restart the program when its files are replaced";
         return raise(kind_of_due(client.ends, now), message, advice);
     }
+
     let message = match client.connections {
         1 => format!("1 connection of {identity} uses a certificate that {ends}"),
         count => format!("{count} connections of {identity} use a certificate that {ends}"),
@@ -182,6 +192,7 @@ fn different_cas(replicas: &[ReplicaStatus]) -> Option<Alarm> {
         .filter(|(_, keys)| !keys.is_empty());
     let (first, expected) = cas.next()?;
     let (other, _) = cas.find(|(_, keys)| *keys != expected)?;
+
     let message = format!("replicas {first} and {other} trust different CAs");
     Some(Alarm {
         advice: format!("Put the same {CA_FILE} into the --tls directory of all replicas"),
@@ -198,6 +209,7 @@ fn plain_text(replicas: &[ReplicaStatus]) -> Option<Alarm> {
         ),
         None => ("To make certificates", "trimtab cert cluster HOST..."),
     };
+
     let ids: Vec<String> = open().map(|replica| replica.id.to_string()).collect();
     let message = format!(
         "connections without TLS have all rights, and these replicas accept them: {}",
@@ -221,6 +233,7 @@ fn end(at: u64, now: u64) -> String {
     let shown = SystemTime::UNIX_EPOCH + Duration::from_secs(at.min(LAST_SECOND));
     let shown = format_rfc3339_seconds(shown).to_string();
     let (date, time) = shown.split_once('T').unwrap_or_default();
+
     let day = match (at / DAY).checked_sub(now / DAY) {
         Some(0) => "today".to_owned(),
         Some(1) => "tomorrow".to_owned(),
@@ -240,7 +253,7 @@ mod tests {
     const NOW: u64 = 1_798_074_000;
 
     fn alarms_of(replicas: &[ReplicaStatus], now: u64) -> Vec<String> {
-        texts(of_replicas(replicas, now))
+        texts(cluster_alarms(replicas, now))
     }
 
     fn replica(id: u64, clients: &[(&str, u64, u32)]) -> ReplicaStatus {
@@ -284,7 +297,7 @@ mod tests {
     fn alarm_becomes_critical_in_the_last_week() {
         for (days, severity) in [(8, Severity::Warning), (6, Severity::Critical)] {
             let replicas = [replica(1, &[("dns:web.corp", NOW + days * DAY, 1)])];
-            assert_eq!(of_replicas(&replicas, NOW)[0].severity(), severity);
+            assert_eq!(cluster_alarms(&replicas, NOW)[0].severity(), severity);
         }
     }
 
@@ -295,7 +308,7 @@ mod tests {
             refused: true,
             ..EndingCertificate::default()
         };
-        assert_eq!(of_client(&client, NOW).severity(), Severity::Critical);
+        assert_eq!(client_alarm(&client, NOW).severity(), Severity::Critical);
     }
 
     #[test]

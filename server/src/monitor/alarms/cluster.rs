@@ -4,7 +4,7 @@ use trimtab_proto::duration;
 use trimtab_proto::v1::{Alarm, AlarmKind, ReplicaRole, ReplicaStatus};
 
 use super::replica::near_quota;
-use super::{certificates, mass_expiry, of_replica, since};
+use super::{certificates, mass_expiry, replica_alarm, since};
 use crate::raft::status::ConsensusStatus;
 
 /// A replica that is more entries behind than this has an alarm.
@@ -23,7 +23,8 @@ pub(in crate::monitor) fn alarms(
     replicas: &[ReplicaStatus],
     now_ms: u64,
 ) -> Vec<Alarm> {
-    let mut alarms = Vec::from_iter(no_leader(consensus, replicas));
+    let mut alarms = Vec::new();
+    alarms.extend(no_leader(consensus, replicas));
     for replica in replicas {
         alarms.extend(out_of_service(replica).or_else(|| behind(replica, replicas, now_ms)));
         alarms.extend(audit_fails(replica));
@@ -31,11 +32,12 @@ pub(in crate::monitor) fn alarms(
         alarms.extend(connections_low(replica));
         alarms.extend(broken_links(replica, replicas));
     }
+
     alarms.extend(near_quota(consensus.snapshot_bytes));
-    alarms.extend(mass_expiry::of_replicas(replicas, now_ms));
-    let of_sources = replicas.iter().flat_map(|replica| &replica.sources);
-    alarms.extend(of_sources.flat_map(|source| super::sources::silent(source, now_ms)));
-    alarms.extend(certificates::of_replicas(replicas, now_ms / 1_000));
+    alarms.extend(mass_expiry::cluster_alarms(replicas, now_ms));
+    let sources = replicas.iter().flat_map(|replica| &replica.sources);
+    alarms.extend(sources.flat_map(|source| super::sources::silent(source, now_ms)));
+    alarms.extend(certificates::cluster_alarms(replicas, now_ms / 1_000));
     alarms
 }
 
@@ -52,21 +54,23 @@ fn no_leader(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<
     if consensus.leader().is_some() {
         return None;
     }
+
     let id = consensus.id;
     if let Some(leader) = self_declared_leader(replicas) {
         let message = format!("replica {id} has no connection to the leader, replica {leader}");
         return Some(Alarm {
             advice: "Look at the network between them".to_owned(),
-            ..of_replica(id, AlarmKind::ReplicaUnreachable, message)
+            ..replica_alarm(id, AlarmKind::ReplicaUnreachable, message)
         });
     }
+
     let voters = replicas.iter().filter(|replica| !replica.is_learner);
     let message = format!(
         "replica {id} has no leader: no changes are possible until most of the {} replicas with a \
          vote reach each other",
         voters.count()
     );
-    Some(of_replica(id, AlarmKind::NoLeader, message))
+    Some(replica_alarm(id, AlarmKind::NoLeader, message))
 }
 
 fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
@@ -89,12 +93,13 @@ fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
     } else {
         return None;
     };
-    Some(of_replica(*id, kind, message))
+    Some(replica_alarm(*id, kind, message))
 }
 
 fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> Option<Alarm> {
     let id = replica.id;
-    let raise = |message| of_replica(id, AlarmKind::ReplicaBehind, message);
+    let raise = |message| replica_alarm(id, AlarmKind::ReplicaBehind, message);
+
     let reports_it = |leader: &&ReplicaStatus| leader.stuck_followers.contains(&id);
     if let Some(leader) = replicas.iter().find(reports_it) {
         return Some(Alarm {
@@ -106,6 +111,7 @@ fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> O
             ))
         });
     }
+
     if !replica.caught_up {
         let uptime = replica.uptime.as_ref().and_then(duration::parse);
         return Some(Alarm {
@@ -113,39 +119,45 @@ fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> O
             ..raise(format!("replica {id} has not caught up since it started"))
         });
     }
+
     let newest = replicas.iter().map(|other| other.commit_index).max()?;
     let lag = newest.saturating_sub(replica.applied_index);
     (lag > LAG_ALARM_ENTRIES).then(|| raise(format!("replica {id} is {lag} entries behind")))
 }
 
 fn audit_fails(replica: &ReplicaStatus) -> Option<Alarm> {
-    let (id, problem) = (replica.id, &replica.audit_problem);
+    let id = replica.id;
+    let problem = &replica.audit_problem;
     (!problem.is_empty()).then(|| {
         let message =
             format!("replica {id} cannot write its audit file, and changes continue: {problem}");
-        of_replica(id, AlarmKind::AuditFails, message)
+        replica_alarm(id, AlarmKind::AuditFails, message)
     })
 }
 
 fn disk_low(replica: &ReplicaStatus) -> Option<Alarm> {
     let needed = DISK_ALARM_BYTES.max(replica.snapshot_bytes.saturating_mul(2));
     let free = replica.disk_free_bytes.filter(|free| *free < needed)?;
-    let (id, mebibytes) = (replica.id, free >> 20);
+
+    let id = replica.id;
+    let mebibytes = free >> 20;
     let message = format!("replica {id} has {mebibytes} MiB left on the disk with its data");
     Some(Alarm {
         advice: "Make room. When the disk is full, the replica halts".to_owned(),
-        ..of_replica(id, AlarmKind::ReplicaDisk, message)
+        ..replica_alarm(id, AlarmKind::ReplicaDisk, message)
     })
 }
 
 fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
-    let (id, open, max) = (replica.id, replica.connections, replica.connections_max);
+    let id = replica.id;
+    let open = replica.connections;
+    let max = replica.connections_max;
     (open > max - max / CONNECTIONS_LEFT_ALARM).then(|| {
         let message =
             format!("replica {id} has {open} of at most {max} connections, and refuses more");
         Alarm {
             advice: "Find the clients that open them, or raise its limit of open files".to_owned(),
-            ..of_replica(id, AlarmKind::Overloaded, message)
+            ..replica_alarm(id, AlarmKind::Overloaded, message)
         }
     })
 }
@@ -157,10 +169,16 @@ fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<A
             .iter()
             .any(|other| other.id == **id && other.reachable)
     };
-    let silent = replica.unanswered_by.iter().filter(answers);
-    let silent: Vec<String> = silent.map(ToString::to_string).collect();
+    let silent: Vec<String> = replica
+        .unanswered_by
+        .iter()
+        .filter(answers)
+        .map(ToString::to_string)
+        .collect();
+
     (!silent.is_empty()).then(|| {
-        let (id, silent) = (replica.id, silent.join(", "));
+        let id = replica.id;
+        let silent = silent.join(", ");
         let message = format!("replica {id} answers, but does not reach replica {silent}");
         Alarm {
             advice: format!(
@@ -168,7 +186,7 @@ fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<A
                  the replicas. Its log has the cause",
                 replica.address
             ),
-            ..of_replica(id, AlarmKind::ReplicaUnreachable, message)
+            ..replica_alarm(id, AlarmKind::ReplicaUnreachable, message)
         }
     })
 }

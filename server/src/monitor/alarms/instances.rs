@@ -52,7 +52,9 @@ pub(super) fn lost_capacity(
     let group = groups
         .iter()
         .find(|group| group.intended_basis_points == WHOLE)?;
-    let (name, ready) = (&group.name, group.ready_capacity);
+    let name = &group.name;
+    let ready = group.ready_capacity;
+
     // There are other alarms for a group without ready instances, or with SUSPECT ones.
     let is_small = ready > 0 && group.suspect == 0 && ready * 4 < before * 3;
     is_small.then(|| {

@@ -10,24 +10,28 @@ use crate::instances::lease::mass_expiry_guard;
 use crate::monitor::Monitor;
 
 /// Maximum number of entries per replica. A network failure can affect many services and zones.
-const TOLD_MAX: usize = 100;
+const REPORTED_MAX: usize = 100;
 
 /// Maximum number of alarms with full text.
-const IN_WORDS_MAX: usize = 10;
+const DESCRIBED_MAX: usize = 10;
 
 /// Removals that this replica delays, largest first.
-pub(crate) fn own(monitor: &Monitor) -> Vec<MassExpiry> {
+pub(crate) fn delayed_removals(monitor: &Monitor) -> Vec<MassExpiry> {
     let mass_expiries = monitor.instances.lessor.mass_expiries();
-    mass_expiries.iter().take(TOLD_MAX).map(message).collect()
+    mass_expiries
+        .iter()
+        .take(REPORTED_MAX)
+        .map(message)
+        .collect()
 }
 
 /// Removals that this replica delays in these services.
-pub(crate) fn own_of(monitor: &Monitor, services: &[ServiceName]) -> Vec<MassExpiry> {
+pub(crate) fn delayed_removals_in(monitor: &Monitor, services: &[ServiceName]) -> Vec<MassExpiry> {
     let mass_expiries = monitor.instances.lessor.mass_expiries();
     let asked = mass_expiries
         .iter()
         .filter(|mass_expiry| services.contains(&mass_expiry.service));
-    asked.take(TOLD_MAX).map(message).collect()
+    asked.take(REPORTED_MAX).map(message).collect()
 }
 
 /// Converts the state of mass-expiry protection.
@@ -46,7 +50,7 @@ fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
 }
 
 /// The alarm in a response about the service.
-pub(super) fn of_service(mass_expiry: &MassExpiry, now_ms: u64) -> Alarm {
+pub(super) fn service_alarm(mass_expiry: &MassExpiry, now_ms: u64) -> Alarm {
     let age = mass_expiry.age.as_ref().and_then(duration::parse);
     Alarm {
         service: mass_expiry.service.clone(),
@@ -56,13 +60,16 @@ pub(super) fn of_service(mass_expiry: &MassExpiry, now_ms: u64) -> Alarm {
 }
 
 /// Alarms about delayed removals of all replicas.
-pub(super) fn of_replicas(replicas: &[ReplicaStatus], now_ms: u64) -> Vec<Alarm> {
+pub(super) fn cluster_alarms(replicas: &[ReplicaStatus], now_ms: u64) -> Vec<Alarm> {
     let mass_expiries = || replicas.iter().flat_map(|replica| &replica.mass_expiries);
-    let named = mass_expiries().take(IN_WORDS_MAX).map(|mass_expiry| Alarm {
-        message: format!("service {}: {}", mass_expiry.service, mass_expiry.reason),
-        ..of_service(mass_expiry, now_ms)
-    });
+    let named = mass_expiries()
+        .take(DESCRIBED_MAX)
+        .map(|mass_expiry| Alarm {
+            message: format!("service {}: {}", mass_expiry.service, mass_expiry.reason),
+            ..service_alarm(mass_expiry, now_ms)
+        });
     let mut alarms: Vec<Alarm> = named.collect();
+
     let more = mass_expiries().count() - alarms.len();
     if more > 0 {
         let message = format!("removals are delayed for {more} more groups of instances");

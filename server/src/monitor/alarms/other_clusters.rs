@@ -2,26 +2,28 @@
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
 
-use super::of_replica;
+use super::replica_alarm;
 use crate::monitor::Monitor;
 use crate::raft::other_clusters::{OtherMember, OtherPeer, OtherRequest, is_in_use};
 
 /// The alarm for the strongest evidence of another cluster.
 pub(super) fn alarm(monitor: &Monitor) -> Option<Alarm> {
-    let (own, others) = (monitor.cluster.id, &monitor.cluster.other_clusters);
+    let own = monitor.cluster.id;
+    let others = &monitor.cluster.other_clusters;
+
     if let Some(member) = others.recent_member() {
-        return Some(of_member(own, &member));
+        return Some(member_alarm(own, &member));
     }
     if let Some(peer) = others.peer() {
-        return Some(of_peer(own, monitor.cluster.raft.cluster_id(), &peer));
+        return Some(peer_alarm(own, monitor.cluster.raft.cluster_id(), &peer));
     }
     let request = others.recent_request()?;
-    (!is_in_use(&monitor.cluster.raft.registry())).then(|| of_request(own, &request))
+    (!is_in_use(&monitor.cluster.raft.registry())).then(|| request_alarm(own, &request))
 }
 
 /// A member of another cluster sends Raft messages to replica `own`. It has no action, because the
 /// operator must choose a cluster.
-pub(crate) fn of_member(own: u64, member: &OtherMember) -> Alarm {
+pub(crate) fn member_alarm(own: u64, member: &OtherMember) -> Alarm {
     let OtherMember {
         id,
         cluster_id,
@@ -38,12 +40,12 @@ pub(crate) fn of_member(own: u64, member: &OtherMember) -> Alarm {
              To return to the other one: stop replica {own}, move its data directory away, start \
              it again, and run `trimtab cluster readmit {receiver} --endpoints {address}`"
         ),
-        ..of_replica(own, AlarmKind::OtherCluster, message)
+        ..replica_alarm(own, AlarmKind::OtherCluster, message)
     }
 }
 
 /// A configured peer of replica `own` belongs to another cluster.
-pub(crate) fn of_peer(own: u64, own_cluster: u64, peer: &OtherPeer) -> Alarm {
+pub(crate) fn peer_alarm(own: u64, own_cluster: u64, peer: &OtherPeer) -> Alarm {
     let OtherPeer {
         address,
         cluster_id,
@@ -58,11 +60,11 @@ pub(crate) fn of_peer(own: u64, own_cluster: u64, peer: &OtherPeer) -> Alarm {
             "Keep one cluster. Stop the replicas of the other, start them with empty data \
              directories, and add them with `trimtab cluster add`. If {address} is no peer any more, take it out of the settings of replica {own}"
         ),
-        ..of_replica(own, AlarmKind::OtherCluster, message)
+        ..replica_alarm(own, AlarmKind::OtherCluster, message)
     }
 }
 
-fn of_request(own: u64, request: &OtherRequest) -> Alarm {
+fn request_alarm(own: u64, request: &OtherRequest) -> Alarm {
     let OtherRequest { cluster_id, client } = request;
     let message = format!(
         "an instance of another cluster, {cluster_id:016x}, sends requests to replica {own}: {client}"
@@ -72,6 +74,6 @@ fn of_request(own: u64, request: &OtherRequest) -> Alarm {
             "If that cluster still runs, replica {own} may belong there: stop it, move its data \
              directory away, and start it with --join and the address of a running member"
         ),
-        ..of_replica(own, AlarmKind::OtherCluster, message)
+        ..replica_alarm(own, AlarmKind::OtherCluster, message)
     }
 }

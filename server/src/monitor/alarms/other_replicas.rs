@@ -16,7 +16,7 @@ pub(crate) fn answer(
     with_certificates: bool,
 ) -> AlarmsResponse {
     AlarmsResponse {
-        mass_expiries: mass_expiry::own_of(monitor, services),
+        mass_expiries: mass_expiry::delayed_removals_in(monitor, services),
         certificate_severity: if with_certificates {
             certificates::highest_severity(monitor).into()
         } else {
@@ -37,11 +37,12 @@ pub(crate) async fn collect(
         with_certificates,
     };
     let answers = monitor.cluster.peers.ask_all(ASK_TIMEOUT, &request).await;
-    let mut all = answer(monitor, services, with_certificates);
+
+    let mut merged = answer(monitor, services, with_certificates);
     for answer in answers.into_iter().filter_map(|(_, answer)| answer) {
-        all.mass_expiries.extend(answer.mass_expiries);
-        all.silent_sources.extend(answer.silent_sources);
-        all.certificate_severity = all.certificate_severity.max(answer.certificate_severity);
+        merged.mass_expiries.extend(answer.mass_expiries);
+        merged.silent_sources.extend(answer.silent_sources);
+        merged.certificate_severity = merged.certificate_severity.max(answer.certificate_severity);
     }
-    all
+    merged
 }

@@ -32,6 +32,7 @@ pub(super) fn adjust(
             _ => {}
         }
     }
+
     alarms.extend(bypass(view));
     alarms.extend(rolling_updates(view));
 }
@@ -52,13 +53,17 @@ fn without_pods(view: &ServiceView) -> Alarm {
 /// A group that has never had weight takes the calls if no other group is ready. If Argo has
 /// started it, it is the newest commit. A switch would make that final without a verdict.
 fn advise_revert(raised: &mut Alarm, view: &ServiceView) {
-    let coverage = Coverage::of(view);
-    let fallbacks =
-        (coverage.groups.iter()).filter(|group| coverage.level == Level::Dark && group.weight > 0);
+    let coverage = Coverage::new(view);
+    let fallbacks = coverage
+        .groups
+        .iter()
+        .filter(|group| coverage.level == Level::Dark && group.weight > 0);
     let of_argo = fallbacks.flat_map(|group| &group.members).find_map(|pod| {
         let origin = pod.origin()?;
-        (origin.workload.as_str().starts_with("rollout/")).then_some((pod.group(), origin))
+        let is_of_argo = origin.workload.as_str().starts_with("rollout/");
+        is_of_argo.then_some((pod.group(), origin))
     });
+
     if let Some((group, origin)) = of_argo {
         raised
             .details
@@ -91,10 +96,8 @@ fn advise_undo(raised: &mut Alarm, view: &ServiceView) {
 
 fn bypass(view: &ServiceView) -> Option<Alarm> {
     let message = view.instances.iter().find_map(|instance| {
-        let (from, name) = (
-            &instance.origin()?.from,
-            quoted(instance.metadata().get(BYPASS_KEY)?),
-        );
+        let from = &instance.origin()?.from;
+        let name = quoted(instance.metadata().get(BYPASS_KEY)?);
         Some(format!(
             "the Service {name} in {from} selects Pods of several groups"
         ))
@@ -122,6 +125,7 @@ fn rolling_updates(view: &ServiceView) -> impl Iterator<Item = Alarm> {
                 .insert(template.to_owned());
         }
     }
+
     templates
         .into_iter()
         .filter(|(_, templates)| templates.len() > 1)

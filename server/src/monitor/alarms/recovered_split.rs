@@ -7,8 +7,10 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm};
 
-pub(super) fn alarm_of(view: &ServiceView) -> Option<Alarm> {
-    let (service, newest) = (&view.service, view.release_order.last()?);
+pub(super) fn split_alarm(view: &ServiceView) -> Option<Alarm> {
+    let service = &view.service;
+    let newest = view.release_order.last()?;
+
     let message = format!(
         "the route was recovered after a loss of data, and is split: {newest} has {}% of the \
          calls, and no rollout judges it",

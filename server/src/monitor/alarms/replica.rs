@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::printable::quoted;
 
-use super::{alarm, certificates, command, of_replica, other_clusters};
+use super::{alarm, certificates, command, other_clusters, replica_alarm};
 use crate::cluster::size_quota::QUOTA_BYTES;
 use crate::monitor::Monitor;
 use crate::net::admission::pressure_level::MemoryPressure;
@@ -19,15 +19,16 @@ const BLOCKED_ALARM: Duration = Duration::from_secs(2);
 
 /// The alarms that do not follow from the `ReplicaStatus`. Other replicas receive them with it.
 pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
-    let diverged = diverged(&monitor.cluster.raft.status().borrow());
-    let alarms = diverged.into_iter().chain(other_clusters::alarm(monitor));
-    let alarms = alarms
-        .chain(overloaded(monitor))
-        .chain(disk_slow(monitor))
-        .chain(monitor.instances.imported.lock().alarm.clone())
-        .chain(webhook_fails(monitor))
-        .chain(tasks_fail(monitor));
-    alarms.chain(certificates::of_own_files(monitor)).collect()
+    let mut alarms = Vec::new();
+    alarms.extend(diverged(&monitor.cluster.raft.status().borrow()));
+    alarms.extend(other_clusters::alarm(monitor));
+    alarms.extend(overloaded(monitor));
+    alarms.extend(disk_slow(monitor));
+    alarms.extend(monitor.instances.imported.lock().alarm.clone());
+    alarms.extend(webhook_fails(monitor));
+    alarms.extend(tasks_fail(monitor));
+    alarms.extend(certificates::file_alarms(monitor));
+    alarms
 }
 
 /// The alarms that concern all services, for responses about services.
@@ -55,12 +56,14 @@ fn stale(id: u64) -> Alarm {
     Alarm {
         advice: "To see which replicas are down".to_owned(),
         action: command("trimtab cluster status"),
-        ..of_replica(id, AlarmKind::NoLeader, message)
+        ..replica_alarm(id, AlarmKind::NoLeader, message)
     }
 }
 
 fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
-    let (id, other) = (consensus.id, consensus.contradicted_by?);
+    let id = consensus.id;
+    let other = consensus.contradicted_by?;
+
     let message = format!(
         "replicas {id} and {other} have different committed entries, so they may serve different \
          routes"
@@ -74,11 +77,13 @@ fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
 }
 
 fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
-    let (id, handle) = (monitor.cluster.id, &monitor.cluster.raft);
+    let id = monitor.cluster.id;
+    let handle = &monitor.cluster.raft;
     let blocked = handle.since_last_round();
     // The Raft thread also makes no rounds after an error, and while the whole process is paused.
     let has_other_cause =
         || handle.status().borrow().fatal.is_some() || monitor.instances.lessor.was_paused();
+
     let mut message = if blocked >= BLOCKED_ALARM && !has_other_cause() {
         format!("replica {id} has waited for its disk for {blocked:.0?}")
     } else {
@@ -88,19 +93,22 @@ fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
     if !handle.can_serve() {
         message += ". It sends its clients to the other replicas";
     }
+
     Some(Alarm {
         advice: "Look at the volume with its data directory".to_owned(),
-        ..of_replica(id, AlarmKind::ReplicaDisk, message)
+        ..replica_alarm(id, AlarmKind::ReplicaDisk, message)
     })
 }
 
 fn webhook_fails(monitor: &Monitor) -> Option<Alarm> {
-    let (id, error) = (monitor.cluster.id, monitor.webhook.as_ref()?.failure()?);
+    let id = monitor.cluster.id;
+    let error = monitor.webhook.as_ref()?.failure()?;
+
     let message = format!("replica {id} cannot deliver events to the webhook: {error}");
     Some(Alarm {
         advice: "Repair the receiver or the settings, and send a test event".to_owned(),
         action: command("trimtab cluster test-webhook"),
-        ..of_replica(id, AlarmKind::WebhookFails, message)
+        ..replica_alarm(id, AlarmKind::WebhookFails, message)
     })
 }
 
@@ -117,7 +125,7 @@ fn tasks_fail(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
             );
             Alarm {
                 advice: "Please report this, with the log of that replica".to_owned(),
-                ..of_replica(id, AlarmKind::TaskFails, message)
+                ..replica_alarm(id, AlarmKind::TaskFails, message)
             }
         })
 }
@@ -129,7 +137,7 @@ fn overloaded(monitor: &Monitor) -> Option<Alarm> {
         Alarm {
             advice: "Give it more memory, or add replicas. To see its clients".to_owned(),
             action: command("trimtab auth callers"),
-            ..of_replica(id, AlarmKind::Overloaded, message)
+            ..replica_alarm(id, AlarmKind::Overloaded, message)
         }
     })
 }

@@ -64,13 +64,17 @@ fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
         AlarmKind::ReleaseSlow => &["latency"],
         _ => &[],
     };
-    let live = stored
+    let is_live = stored.rollout_alarms.is_some();
+    if !is_live {
+        return false;
+    }
+
+    let mut entries = stored
         .rollout
         .iter()
-        .filter(|_| stored.rollout_alarms.is_some());
-    let own = live.filter(|rollout| rollout.targets.iter().any(|target| target.canary == group));
-    let plans = own.flat_map(|rollout| &rollout.plan);
-    let mut entries = plans.flat_map(|plan| plan.ignore.iter().chain(&plan.thresholds));
+        .filter(|rollout| rollout.targets.iter().any(|target| target.canary == group))
+        .flat_map(|rollout| &rollout.plan)
+        .flat_map(|plan| plan.ignore.iter().chain(&plan.thresholds));
     entries.any(|entry| signals.iter().any(|signal| entry.starts_with(signal)))
 }
 

@@ -18,7 +18,9 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
     let Some(canary) = rollout.canary(service.name()) else {
         return Vec::new();
     };
-    let (name, group) = (&canary.service, &canary.group);
+    let name = &canary.service;
+    let group = &canary.group;
+
     let mut alarms = Vec::new();
     if rollout.state == State::Held {
         let share = percent(rollout.share());
@@ -32,6 +34,7 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
             ..alarm(AlarmKind::RolloutHeld, message)
         });
     }
+
     let limit = rollout.plan.check_timeout_seconds;
     let due_ms = rollout.changed_at_ms + u64::from(limit) * 1_000 + REPORTED_WITHIN_MS;
     if rollout.state == State::Paused && rollout.finding.cause == Cause::Check && now_ms > due_ms {
@@ -48,6 +51,7 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
             ..alarm(AlarmKind::CheckOverdue, message)
         });
     }
+
     if service.check_control_runs(canary).is_err() {
         let control = canary.control_names();
         let message = format!(
@@ -74,11 +78,14 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
 
 /// The alarm about calls that go around the weights, while the leader scrapes.
 pub(in crate::monitor) fn bypass(rollout: &Rollout, service: &Service) -> Option<Alarm> {
+    if !rollout.is_judged() {
+        return None;
+    }
+
     let index = rollout
         .canaries
         .iter()
-        .position(|canary| canary.service == *service.name())
-        .filter(|_| rollout.is_judged())?;
+        .position(|canary| canary.service == *service.name())?;
     let stored = stored_checkpoint(rollout).services.into_iter().nth(index)?;
     (!stored.bypass.is_empty()).then(|| Alarm {
         group: stored.bypassed_group,

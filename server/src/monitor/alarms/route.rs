@@ -31,15 +31,19 @@ pub(super) fn outdated(view: &ServiceView, reported: &Route) -> Alarm {
 /// `has_successes`: callers still report successful calls. An instance that is not ready can
 /// answer, for example on a connection that was open before.
 pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
-    let coverage = Coverage::of(view);
+    let coverage = Coverage::new(view);
     let is_missing =
         |group: &&CoveredGroup<'_>| view.route.weights.get(group.name) > 0 && !is_ready(group);
     let missing: Vec<&CoveredGroup<'_>> = coverage.groups.iter().filter(is_missing).collect();
     if missing.is_empty() {
         return Vec::new();
     }
-    let carrying = coverage.groups.iter().filter(|group| group.weight > 0);
-    let carrying: Vec<&CoveredGroup<'_>> = carrying.collect();
+
+    let carrying: Vec<&CoveredGroup<'_>> = coverage
+        .groups
+        .iter()
+        .filter(|group| group.weight > 0)
+        .collect();
     let is_served = carrying.iter().any(is_ready);
     let kind = if coverage.level == Level::Remote {
         AlarmKind::FailedOver
@@ -48,6 +52,7 @@ pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
     } else {
         AlarmKind::ServiceDown
     };
+
     let group = match missing.as_slice() {
         [only] => only.name.to_string(),
         _ => String::new(),
@@ -58,49 +63,42 @@ pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
         action,
         ..alarm(kind, message)
     };
-    let (service, lost, used) = (&view.service, names(&missing), names(&carrying));
+
+    let service = &view.service;
+    let lost = names(&missing);
+    let used = names(&carrying);
     let outage = if has_successes {
         format!("new calls to {service} may fail")
     } else {
         format!("all calls to {service} fail")
     };
+
     if let Some(instance) = first_drained(view, &missing) {
         let effect = match used.as_str() {
             "" => outage,
             used => format!("its calls go to {used}"),
         };
-        let drained = instance.id();
-        let cause = if instance.metadata().get(eureka::ID_KEY).is_some() {
-            format!("{drained} was drained by its status in Eureka's API, or by an operator")
-        } else {
-            format!("an operator drained {drained}")
-        };
+        let cause = drain_cause(instance);
         let message = format!("no instance of {lost} is ready, and {effect}: {cause}");
-        let undrain = action(Verb::Undrain, service, drained.as_str());
+        let undrain = action(Verb::Undrain, service, instance.id().as_str());
         return vec![raise(message, "To end this", undrain)];
     }
+
     let moved = format!("no instance of {lost} is ready: all calls to {service} go to {used}");
     if view.fallback_route.is_some() {
         let message = format!("{moved}, by the newest route that instances reported");
         return vec![raise(message, "To make it the route", reroute(view))];
     }
-    let switch = switch(view, &coverage).filter(|_| coverage.level != Level::Remote);
+
+    let switch = match coverage.level {
+        Level::Remote => None,
+        _ => switch(view, &coverage),
+    };
     let start = format!("Start instances of {lost}");
     let (message, advice) = match (coverage.level, &switch) {
         (Level::Remote, _) => (format!("{moved}, in another region"), start),
         (Level::Nothing, None) => {
-            let unused: Vec<_> = coverage
-                .groups
-                .iter()
-                .filter(is_ready)
-                .filter(|group| !group.name.is_remote())
-                .collect();
-            let cause = match names(&unused).as_str() {
-                "" => "no instance is ready".to_owned(),
-                unused => format!(
-                    "no instance of {lost} is ready, and {unused} was rolled back or torn down"
-                ),
-            };
+            let cause = outage_cause(&coverage, &lost);
             (format!("{outage}: {cause}"), start)
         }
         (Level::Nothing, Some(_)) => (
@@ -125,7 +123,7 @@ pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
             )
         }
         (Level::Weighted, _) => {
-            let switch = switch.filter(|_| carrying.len() == 1);
+            let switch = if carrying.len() == 1 { switch } else { None };
             let replaced = missing.iter().filter(|group| group.weight == 0);
             let alarms = replaced.map(|group| replaced_group(group, &used, switch.clone()));
             return alarms.collect();
@@ -140,15 +138,46 @@ pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
     vec![raise(message, &advice, switch)]
 }
 
+fn drain_cause(instance: &Instance) -> String {
+    let drained = instance.id();
+    if instance.metadata().get(eureka::ID_KEY).is_some() {
+        format!("{drained} was drained by its status in Eureka's API, or by an operator")
+    } else {
+        format!("an operator drained {drained}")
+    }
+}
+
+/// Says why no group takes the calls of the groups that are named in `lost`.
+fn outage_cause(coverage: &Coverage<'_>, lost: &str) -> String {
+    let unused: Vec<_> = coverage
+        .groups
+        .iter()
+        .filter(is_ready)
+        .filter(|group| !group.name.is_remote())
+        .collect();
+    match names(&unused).as_str() {
+        "" => "no instance is ready".to_owned(),
+        unused => {
+            format!("no instance of {lost} is ready, and {unused} was rolled back or torn down")
+        }
+    }
+}
+
 /// Names the groups without a ready instance whose rules have no fallback.
 pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
     let rules = &view.effective_route().rules;
     let failing = view.groups.iter().filter_map(|(group, _)| {
-        let rule = (rules.iter()).find(|rule| rule.group == *group && !rule.fallback)?;
-        let mut of_group = (view.instances.iter()).filter(|instance| instance.group() == group);
+        let rule = rules
+            .iter()
+            .find(|rule| rule.group == *group && !rule.fallback)?;
+        let mut of_group = view
+            .instances
+            .iter()
+            .filter(|instance| instance.group() == group);
         if of_group.any(|instance| instance.status() == Status::Ready) {
             return None;
         }
+
         let message = format!("no instance of {group} is ready: calls of the rule `{rule}` fail");
         Some(Alarm {
             group: group.to_string(),
@@ -184,7 +213,7 @@ fn replaced_group(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) 
 
 /// The action that sends all calls to a ready group. `None` if no group may get them.
 fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
-    let mut able = (coverage.groups.iter()).filter(is_ready).filter(|group| {
+    let mut able = coverage.groups.iter().filter(is_ready).filter(|group| {
         !matches!(
             group.state,
             GroupState::Retiring | GroupState::RolledBack | GroupState::Remote

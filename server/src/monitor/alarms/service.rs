@@ -20,7 +20,9 @@ pub(in crate::monitor) fn alarms(
     details: &ServiceDetails,
     callers: &CallerFacts<'_>,
 ) -> Vec<Alarm> {
-    let (stored, now_ms) = (&details.stored, details.now_ms);
+    let stored = &details.stored;
+    let now_ms = details.now_ms;
+
     // Without callers there are no failing calls.
     let is_gone = view.instances.is_empty() && callers.count.callers == 0;
     let mut alarms = if is_gone {
@@ -36,7 +38,8 @@ pub(in crate::monitor) fn alarms(
     if stored.is_route_guessed {
         alarms.extend(sources::guessed_route(view));
     }
-    // That alarm says already that all calls fail, and why.
+
+    // `ServiceDown` already says that all calls fail, and why, so it replaces `CallsFail`.
     let is_down = alarms
         .iter()
         .any(|alarm| alarm.kind() == AlarmKind::ServiceDown);
@@ -44,15 +47,17 @@ pub(in crate::monitor) fn alarms(
     let findings = details.calls.evidence(view, load, is_settled).findings();
     let of_calls = findings
         .into_iter()
-        .map(|finding| calls::of_finding(&view.service, finding));
+        .map(|finding| calls::from_finding(&view.service, finding));
     alarms.extend(of_calls.filter(|alarm| !is_down || alarm.kind() != AlarmKind::CallsFail));
+
     let mass_expiries = details.mass_expiries.iter();
-    alarms.extend(mass_expiries.map(|expiry| mass_expiry::of_service(expiry, now_ms)));
+    alarms.extend(mass_expiries.map(|expiry| mass_expiry::service_alarm(expiry, now_ms)));
     alarms.extend(stored.too_small.iter().map(instances::too_small));
     alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
     let contested = details.contested_ids.iter();
     alarms.extend(contested.map(|(id, registrations)| instances::contested_id(id, *registrations)));
-    // Otherwise the calls of the groups are from different seconds, and cannot be compared.
+
+    // Soon after a change of the route, the counted calls do not show the current shares yet.
     if is_settled {
         alarms.extend(calls::shares(view, load));
     }
@@ -62,19 +67,23 @@ pub(in crate::monitor) fn alarms(
             .filter_map(|group| instances::suspect(view, group)),
     );
     alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
+
     for alarm in &mut alarms {
         rollback_advice::correct(alarm, &view.service, stored);
     }
+
     if let Some(of_rollout) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));
         alarms.extend_from_slice(of_rollout);
     } else if stored.has_recovered_split {
-        alarms.extend(recovered_split::alarm_of(view));
+        alarms.extend(recovered_split::split_alarm(view));
     }
+
     if stored.has_sources {
         super::pods::adjust(&mut alarms, view, load, stored);
     }
     alarms.extend(stored.bypass_alarm.clone());
+
     if !is_gone {
         alarms.extend(route::failing_rules(view));
     }

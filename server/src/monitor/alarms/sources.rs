@@ -30,17 +30,20 @@ pub(in crate::monitor) fn silent(
     let of_namespaces = source
         .silent_namespaces
         .iter()
-        .filter_map(move |namespace| of_namespace(&source.name, namespace, now_ms));
-    of_source(source, now_ms).into_iter().chain(of_namespaces)
+        .filter_map(move |namespace| namespace_alarm(&source.name, namespace, now_ms));
+    source_alarm(source, now_ms)
+        .into_iter()
+        .chain(of_namespaces)
 }
 
-fn of_namespace(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Option<Alarm> {
+fn namespace_alarm(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Option<Alarm> {
     let SilentNamespace {
         name,
         instances,
         problem,
         ..
     } = namespace;
+
     let time = namespace.silent_for();
     let (cause, advice) = match time {
         Some(time) if time < SILENT_AFTER => return None,
@@ -53,6 +56,7 @@ fn of_namespace(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Optio
             "Add it to sync.namespaces. If its Pods are gone",
         ),
     };
+
     let message = format!("source {source} {cause}");
     Some(Alarm {
         details: vec![format!(
@@ -65,7 +69,7 @@ fn of_namespace(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Optio
     })
 }
 
-fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
+fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
     if is_link(&source.name) {
         return None;
     }
@@ -77,6 +81,7 @@ fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
     let effect = format!(
         "Its {instances} instances stay as they were, also those that have ended, and new ones get no calls"
     );
+
     let seconds = time.as_secs();
     let alarm = match source.problem.as_str() {
         "" => Alarm {
@@ -99,6 +104,7 @@ fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
             )
         },
     };
+
     Some(Alarm {
         since: since(now_ms, time),
         details: vec![effect],
@@ -107,7 +113,7 @@ fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
 }
 
 /// The alarms of the silent sources that have instances in a view.
-pub(in crate::monitor) fn of_service(
+pub(in crate::monitor) fn service_alarms(
     view: &ServiceView,
     sources: &[SourceStatus],
     now_ms: u64,
@@ -120,12 +126,15 @@ pub(in crate::monitor) fn of_service(
                 .filter_map(|instance| instance.origin())
                 .filter(|origin| origin.from.source.as_str() == source.name)
         };
-        alarms.extend(origins().next().and_then(|_| of_source(source, now_ms)));
+        if origins().next().is_some() {
+            alarms.extend(source_alarm(source, now_ms));
+        }
+
         let namespaces = source.silent_namespaces.iter().filter(|namespace| {
             origins().any(|origin| origin.from.namespace.as_str() == namespace.name)
         });
         alarms.extend(
-            namespaces.filter_map(|namespace| of_namespace(&source.name, namespace, now_ms)),
+            namespaces.filter_map(|namespace| namespace_alarm(&source.name, namespace, now_ms)),
         );
     }
     alarms
@@ -159,7 +168,7 @@ mod tests {
                 problem: problem.into(),
                 ..SourceStatus::default()
             };
-            of_source(&source, 100_000).map(|alarm| alarm.to_string())
+            source_alarm(&source, 100_000).map(|alarm| alarm.to_string())
         };
         assert_eq!(text(29, "forbidden"), None);
         let gone = text(30, "").expect("an alarm");

@@ -38,17 +38,20 @@ pub(in crate::monitor) fn add(
             status.statuses.truncate(STATUSES_MAX);
         }
     }
+
     let instances = view.instances.iter();
     described.instances = instances.map(|instance| detail(instance, load)).collect();
     described.drained.clone_from(&details.stored.drained);
 
-    let all = Vec::from_iter(facts.callers.callers_of(&view.service));
-    described.unsupported = unsupported_settings::list(&view.route, &all);
+    let callers: Vec<&CallerAck> = facts.callers.callers_of(&view.service).collect();
+    described.unsupported = unsupported_settings::list(&view.route, &callers);
     described
         .unreachable_replicas
         .clone_from(&facts.acks.unreachable);
+
     let behind = callers_behind::list(&facts.acks, &details.stored.changes);
     described.callers_behind = callers_behind::messages(&behind);
+
     let third_party = third_party_callers(&view.service, &facts.callers);
     described.third_party_callers_total = third_party.len() as u32;
     described.third_party_callers = third_party
@@ -102,6 +105,7 @@ fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
         None if instance.is_torn_down => "its group is being torn down",
         None => "",
     };
+
     InstanceDetail {
         not_ready_reason: reason.to_owned(),
         not_ready_since: not_ready.map(|not_ready| convert::timestamp(not_ready.since_ms)),

@@ -120,9 +120,10 @@ impl AlarmQueue {
 
     fn decide(&mut self, subject: &str, changed: &AlarmChange, status_ms: u64) -> Decision {
         if changed.change == Change::Ended {
-            return match self.inherited.contains_key(subject) {
-                true => Decision::Withhold,
-                false => Decision::Send,
+            return if self.inherited.contains_key(subject) {
+                Decision::Withhold
+            } else {
+                Decision::Send
             };
         }
 
@@ -185,16 +186,16 @@ impl AlarmQueue {
             self.sent.insert(subject, alarm.clone());
             alarm
         };
-        event::of_alarm(changed.change, &alarm, changed.at_ms)
+        event::from_alarm(changed.change, &alarm, changed.at_ms)
     }
 }
 
 /// The alarm as it is now, or as it began if it has ended.
 fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
-    let key = AlarmKey::of(&alarm);
+    let key = AlarmKey::new(&alarm);
     let mut of_service = current.filter(|other| other.service == alarm.service);
     of_service
-        .find(|other| AlarmKey::of(other) == key)
+        .find(|other| AlarmKey::new(other) == key)
         .cloned()
         .unwrap_or(alarm)
 }
@@ -214,7 +215,8 @@ fn with_advice<'a>(mut alarm: Alarm, mut all: impl Iterator<Item = &'a Alarm>) -
         })
     {
         alarm.details.insert(0, other.message.clone());
-        (alarm.advice, alarm.action) = (other.advice.clone(), other.action.clone());
+        alarm.advice.clone_from(&other.advice);
+        alarm.action.clone_from(&other.action);
     }
     alarm
 }

@@ -26,54 +26,27 @@ pub(super) fn subject_of(rollout: &Rollout) -> String {
 }
 
 impl Event {
-    pub(super) fn of_rollout(
+    pub(super) fn from_rollout(
         cluster: u64,
         registry: &Registry,
         rollout: &Rollout,
         change: &Notification,
     ) -> Event {
-        let share = percent(change.share);
-        let (kind, what) = match change.kind {
-            NotificationKind::Started => ("rollout.started", "has started".to_owned()),
-            NotificationKind::SteppedBack => {
-                ("rollout.stepped_back", format!("stepped back to {share}%"))
-            }
-            NotificationKind::Held => ("rollout.held", format!("is held at {share}%")),
-            NotificationKind::Paused => ("rollout.paused", format!("is paused at {share}%")),
-            NotificationKind::TakenOver => (
-                "rollout.taken_over",
-                "was taken over, and is no longer judged".to_owned(),
-            ),
-            NotificationKind::CanaryWorse => (
-                "rollout.canary_worse",
-                format!(
-                    "has found that the new release is worse, and it still has {share}% of the calls"
-                ),
-            ),
-            NotificationKind::RolledBack => (
-                "rollout.rolled_back",
-                format!("was rolled back at {share}%"),
-            ),
-            NotificationKind::Shipped => ("rollout.shipped", "has shipped".to_owned()),
-            NotificationKind::ControlWorse => (
-                "rollout.control_worse",
-                "has found that the old release is worse, so a rollback may do harm".to_owned(),
-            ),
-        };
-        let canaries = rollout
+        let (kind, what) = kind_and_phrase(change);
+        let canaries: Vec<String> = rollout
             .canaries
             .iter()
-            .map(|canary| format!("{} {}", canary.service, canary.group));
-        let mut text = format!(
-            "The rollout of {} {what}",
-            Vec::from_iter(canaries).join(", ")
-        );
+            .map(|canary| format!("{} {}", canary.service, canary.group))
+            .collect();
+        let mut text = format!("The rollout of {} {what}", canaries.join(", "));
         if !change.message.is_empty() {
             text.extend([": ", &change.message]);
         }
+
         let mut described = describe(registry, rollout, None, None);
-        // It can have secrets.
+        // The output of a check can contain secrets.
         described.check_output.clear();
+
         let subject = subject_of(rollout);
         let id = format!("{subject}-{}-{cluster:x}", change.revision);
         Event {
@@ -93,12 +66,44 @@ impl Event {
     }
 }
 
+/// The type of the event for a change of a rollout, and what its text says about the rollout.
+fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
+    let share = percent(change.share);
+    match change.kind {
+        NotificationKind::Started => ("rollout.started", "has started".to_owned()),
+        NotificationKind::SteppedBack => {
+            ("rollout.stepped_back", format!("stepped back to {share}%"))
+        }
+        NotificationKind::Held => ("rollout.held", format!("is held at {share}%")),
+        NotificationKind::Paused => ("rollout.paused", format!("is paused at {share}%")),
+        NotificationKind::TakenOver => (
+            "rollout.taken_over",
+            "was taken over, and is no longer judged".to_owned(),
+        ),
+        NotificationKind::CanaryWorse => (
+            "rollout.canary_worse",
+            format!(
+                "has found that the new release is worse, and it still has {share}% of the calls"
+            ),
+        ),
+        NotificationKind::RolledBack => (
+            "rollout.rolled_back",
+            format!("was rolled back at {share}%"),
+        ),
+        NotificationKind::Shipped => ("rollout.shipped", "has shipped".to_owned()),
+        NotificationKind::ControlWorse => (
+            "rollout.control_worse",
+            "has found that the old release is worse, so a rollback may do harm".to_owned(),
+        ),
+    }
+}
+
 pub(super) fn subject_of_alarm(alarm: &Alarm) -> String {
-    let key = format!("{:?}", AlarmKey::of(alarm));
+    let key = format!("{:?}", AlarmKey::new(alarm));
     format!("alarm-{:x}", checksum(key.as_bytes()))
 }
 
-pub(super) fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
+pub(super) fn from_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
     let service = Some(alarm.service.as_str()).filter(|service| !service.is_empty());
     let name = service.unwrap_or("the registry");
     let (kind, text) = match change {
@@ -108,6 +113,7 @@ pub(super) fn of_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
             format!("This alarm of {name} has ended. It said: {}", alarm.message),
         ),
     };
+
     let subject = subject_of_alarm(alarm);
     Event {
         message: Message {

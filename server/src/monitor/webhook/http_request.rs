@@ -119,9 +119,12 @@ impl Sender {
     /// Checks the files. `None` without a URL.
     pub(crate) async fn new(settings: WebhookSettings) -> Result<Option<Sender>, WebhookError> {
         let Some(url_file) = settings.url_file.clone() else {
-            let other = settings.key_file.or(settings.authorization_file);
-            return other.map_or(Ok(None), |_| Err(WebhookError::WithoutUrl));
+            if settings.key_file.is_some() || settings.authorization_file.is_some() {
+                return Err(WebhookError::WithoutUrl);
+            }
+            return Ok(None);
         };
+
         let sender = Sender {
             url_file,
             settings,
@@ -130,6 +133,7 @@ impl Sender {
             last_loss: Mutex::default(),
             failures: Counter::default(),
         };
+        // This request is not sent: building it reads and checks all files.
         sender.request("", "").await?;
         Ok(Some(sender))
     }
@@ -143,6 +147,7 @@ impl Sender {
         let result = self
             .post(&message.id, &self.body(cluster_id, message))
             .await;
+
         let failure = result.as_ref().err();
         self.failures.inc_by(failure.is_some().into());
         *self.last_failure.lock() = failure.map(|error| (Instant::now(), error.to_string()));
@@ -174,6 +179,7 @@ impl Sender {
         };
         let text = without_mentions(&format!("[{cluster}] {}", message.text));
         let at = UNIX_EPOCH + Duration::from_millis(message.at_ms);
+
         let body = match self.settings.format {
             BodyFormat::Text => json!({ "text": text }),
             BodyFormat::Full => json!({
@@ -191,8 +197,11 @@ impl Sender {
     async fn post(&self, id: &str, body: &str) -> Result<(), WebhookError> {
         let _permit = self.requests.acquire().await;
         let request = self.request(id, body).await?;
-        let response = timeout(TIMEOUT, http_client::send(request)).await;
-        let response = response.map_err(failed)?.map_err(WebhookError::Request)?;
+        let response = timeout(TIMEOUT, http_client::send(request))
+            .await
+            .map_err(failed)?
+            .map_err(WebhookError::Request)?;
+
         match response.status() {
             status if status.is_success() => Ok(()),
             status => Err(WebhookError::Status {
@@ -203,44 +212,55 @@ impl Sender {
     }
 
     async fn request(&self, id: &str, body: &str) -> Result<Request<String>, WebhookError> {
-        let url = read(&self.url_file)
-            .await?
-            .parse::<Uri>()
-            .ok()
-            .filter(|url| {
-                let has_user = url
-                    .authority()
-                    .is_some_and(|authority| authority.as_str().contains('@'));
-                matches!(url.scheme_str(), Some("http" | "https")) && !has_user
-            });
+        let url = read_url(&self.url_file).await?;
         let timestamp = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let mut request =
-            Request::post(url.ok_or_else(|| WebhookError::Url(self.url_file.clone()))?)
-                .header(CONTENT_TYPE, "application/json")
-                .header(USER_AGENT, "trimtab")
-                .header("webhook-id", id)
-                .header("webhook-timestamp", timestamp);
+        let mut request = Request::post(url)
+            .header(CONTENT_TYPE, "application/json")
+            .header(USER_AGENT, "trimtab")
+            .header("webhook-id", id)
+            .header("webhook-timestamp", timestamp);
+
         if let Some(path) = &self.settings.authorization_file {
-            let value = HeaderValue::try_from(read(path).await?).ok();
-            let value = value.filter(|value| !value.is_empty());
-            let value = value.ok_or_else(|| WebhookError::Authorization(path.clone()))?;
-            request = request.header(AUTHORIZATION, value);
+            request = request.header(AUTHORIZATION, read_authorization(path).await?);
         }
+
         if let Some(path) = &self.settings.key_file {
-            let key = BASE64_STANDARD
-                .decode(read(path).await?.trim_start_matches("whsec_"))
-                .ok();
-            let key = key
-                .filter(|key| key.len() >= KEY_BYTES_MIN)
-                .ok_or_else(|| WebhookError::Key(path.clone()))?;
+            let key = read_key(path).await?;
             let signed = format!("{id}.{timestamp}.{body}");
-            let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), signed.as_bytes());
-            request = request.header(
-                "webhook-signature",
-                format!("v1,{}", BASE64_STANDARD.encode(signature)),
-            );
+            let signature = BASE64_STANDARD.encode(hmac::sign(&key, signed.as_bytes()));
+            request = request.header("webhook-signature", format!("v1,{signature}"));
         }
+
         request.body(body.to_owned()).map_err(failed)
+    }
+}
+
+async fn read_url(path: &Path) -> Result<Uri, WebhookError> {
+    match read(path).await?.parse::<Uri>() {
+        Ok(url) if is_valid_url(&url) => Ok(url),
+        _ => Err(WebhookError::Url(path.to_owned())),
+    }
+}
+
+fn is_valid_url(url: &Uri) -> bool {
+    let has_user = url
+        .authority()
+        .is_some_and(|authority| authority.as_str().contains('@'));
+    matches!(url.scheme_str(), Some("http" | "https")) && !has_user
+}
+
+async fn read_authorization(path: &Path) -> Result<HeaderValue, WebhookError> {
+    match HeaderValue::try_from(read(path).await?) {
+        Ok(value) if !value.is_empty() => Ok(value),
+        _ => Err(WebhookError::Authorization(path.to_owned())),
+    }
+}
+
+async fn read_key(path: &Path) -> Result<hmac::Key, WebhookError> {
+    let text = read(path).await?;
+    match BASE64_STANDARD.decode(text.trim_start_matches("whsec_")) {
+        Ok(key) if key.len() >= KEY_BYTES_MIN => Ok(hmac::Key::new(hmac::HMAC_SHA256, &key)),
+        _ => Err(WebhookError::Key(path.to_owned())),
     }
 }
 

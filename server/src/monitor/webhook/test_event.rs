@@ -20,6 +20,7 @@ impl Monitor {
                 "replica {replica_id} has no webhook. Start all replicas with --webhook-url-file"
             ))
         })?;
+
         let at_ms = wall_clock::now_ms();
         let message = Message {
             id: format!("test-{replica_id}-{at_ms}"),
@@ -28,12 +29,14 @@ impl Monitor {
             text: format!("This is a test event from replica {replica_id}"),
             data: json!({}),
         };
+
         let sent = sender.send(self.cluster.raft.cluster_id(), &message).await;
         sent.map_err(|error| {
             Status::failed_precondition(format!(
                 "replica {replica_id} cannot deliver the test event: {error}"
             ))
         })?;
+
         sender.forget_loss();
         Ok(TestWebhookResponse { replica_id })
     }

@@ -16,11 +16,11 @@ use crate::net::admission::refusal::Refusals;
 use crate::net::admission::request_metrics::RequestMetrics;
 use crate::net::admission::unsent::Unsent;
 
-/// One for all ports of a replica.
+/// The state of admission, which all ports of a replica share.
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub(crate) pressure: watch::Sender<MemoryPressure>,
-    /// In bytes.
+    /// The memory that the process may use, in bytes.
     pub(super) memory_limit: Option<usize>,
     pub(super) methods: Methods,
     pub(crate) refusals: Refusals,
@@ -72,7 +72,7 @@ impl Admission {
     pub(crate) fn connect(self: &Arc<Self>, client: Arc<ClientConnection>) -> Arc<Connection> {
         Arc::new(Connection {
             admission: Arc::clone(self),
-            quota: self.quotas.of(&client),
+            quota: self.quotas.for_client(&client),
             client,
             unsent: Unsent::default(),
             subscribed: OnceLock::new(),

@@ -12,7 +12,7 @@ use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
 use crate::net::admission::limits::DECODED_BYTES_MAX;
 use crate::net::admission::refusal::Refusal;
 
-/// As in prost.
+/// The maximum depth of nested messages. prost has the same limit.
 const DEPTH_MAX: usize = 100;
 
 /// Initial size of the buffer for the requests of a stream, in bytes. Each caller has a buffer,
@@ -31,31 +31,32 @@ pub struct Shape {
 /// Decodes the messages of a stream after [`check`].
 pub(crate) struct CheckedDecoder<T>(&'static Shape, PhantomData<T>);
 
+/// Checks that an encoded message needs at most [`DECODED_BYTES_MAX`] when it is decoded.
+///
 /// # Errors
 /// RESOURCE_EXHAUSTED: the message has too many fields. INVALID_ARGUMENT: it cannot be decoded.
 pub fn check(message: &[u8], shape: &Shape) -> Result<(), Status> {
     let mut bytes = 0;
-    match (
-        add(&mut bytes, message, shape, 0),
-        bytes > DECODED_BYTES_MAX,
-    ) {
-        (Some(()), _) => Ok(()),
-        (None, true) => Err(Refusal::TooManyFields.into()),
-        (None, false) => Err(Status::invalid_argument("the request cannot be decoded")),
+    match add_fields(&mut bytes, message, shape, 0) {
+        Some(()) => Ok(()),
+        None if bytes > DECODED_BYTES_MAX => Err(Refusal::TooManyFields.into()),
+        None => Err(Status::invalid_argument("the request cannot be decoded")),
     }
 }
 
-fn add(bytes: &mut usize, mut message: &[u8], shape: &Shape, depth: usize) -> Option<()> {
+/// Adds the memory of each field to `bytes`. Returns `None` at a limit or at an invalid field.
+fn add_fields(bytes: &mut usize, mut message: &[u8], shape: &Shape, depth: usize) -> Option<()> {
     while !message.is_empty() {
         *bytes += shape.field_bytes;
         if *bytes > DECODED_BYTES_MAX || depth > DEPTH_MAX {
             return None;
         }
+
         let (number, wire_type) = decode_key(&mut message).ok()?;
         match shape.nested.iter().find(|(nested, _)| *nested == number) {
             Some((_, shape)) if wire_type == WireType::LengthDelimited => {
                 let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
-                add(bytes, message.split_off(..length)?, shape, depth + 1)?;
+                add_fields(bytes, message.split_off(..length)?, shape, depth + 1)?;
             }
             _ => skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?,
         }
@@ -76,8 +77,9 @@ impl<T: Message + Default> Decoder for CheckedDecoder<T> {
     fn decode(&mut self, received: &mut DecodeBuf<'_>) -> Result<Option<T>, Status> {
         // tonic has the whole message in one piece.
         check(received.chunk(), self.0)?;
-        let decoded = T::decode(received).map(Some);
-        decoded.map_err(|error| Status::invalid_argument(error.to_string()))
+        T::decode(received)
+            .map(Some)
+            .map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
     fn buffer_settings(&self) -> BufferSettings {

@@ -68,11 +68,12 @@ impl From<Status> for HttpError {
             }
             Code::ResourceExhausted => (StatusCode::CONFLICT, "refused"),
             Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
-            // Not 503, which says that nothing has changed.
+            // 503 would say that nothing has changed, which is not known here.
             Code::Unknown => (StatusCode::GATEWAY_TIMEOUT, "outcome_unknown"),
             Code::DeadlineExceeded => (StatusCode::GATEWAY_TIMEOUT, "wait_timeout"),
             _ => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),
         };
+
         HttpError {
             status,
             http_status,
@@ -91,6 +92,7 @@ impl IntoResponse for HttpError {
             let seconds = HeaderValue::from_static("1");
             response.headers_mut().insert(RETRY_AFTER, seconds);
         }
+
         response.extensions_mut().insert(self.status);
         response
     }

@@ -50,9 +50,10 @@ pub(crate) fn connections_max(files: u64) -> usize {
 /// The HTTP port has permits of its own, so that probes and metrics work when the others are used
 /// up.
 pub(crate) fn http_connections_max(files: u64, memory_limit: Option<usize>) -> usize {
-    let fitting = usize::try_from(files / 32).unwrap_or(usize::MAX);
-    let fitting = fitting.min(handshakes_max(memory_limit));
-    fitting.clamp(HTTP_CONNECTIONS_MIN, HTTP_CONNECTIONS_MAX)
+    usize::try_from(files / 32)
+        .unwrap_or(usize::MAX)
+        .min(handshakes_max(memory_limit))
+        .clamp(HTTP_CONNECTIONS_MIN, HTTP_CONNECTIONS_MAX)
 }
 
 pub(crate) fn tenant_connections_max(connections_max: usize) -> usize {

@@ -25,24 +25,33 @@ use crate::net::admission::refusal::Refusal;
 /// Keeps the pressure up to date. Returns at once without a memory limit, and on systems other
 /// than Linux.
 pub(crate) async fn watch_memory(admission: Arc<Admission>) {
-    let (limit, pressure) = (admission.memory_limit, &admission.pressure);
-    let status = Path::new("/proc/self/status");
-    let Some(limit) = limit.filter(|_| status.exists()) else {
+    let Some(limit) = admission.memory_limit else {
         return;
     };
+    let status = Path::new("/proc/self/status");
+    if !status.exists() {
+        return;
+    }
+
+    let pressure = &admission.pressure;
     loop {
         sleep(MEMORY_CHECK_INTERVAL).await;
-        // Without the pages of files, which the system can drop. It fails while no file is free.
+
+        // `RssAnon` leaves out the pages of files, which the system can drop. The read fails while
+        // the process has no free file descriptor.
         let Some(used) = size_in(status, "RssAnon:") else {
             continue;
         };
+
         let before = *pressure.borrow();
         let now = pressure_at(used / (limit / 100).max(1), before);
         if now == before {
             continue;
         }
         pressure.send_replace(now);
-        let (used_mib, limit_mib) = (used >> 20, limit >> 20);
+
+        let used_mib = used >> 20;
+        let limit_mib = limit >> 20;
         if before == MemoryPressure::Normal {
             warn!(
                 used_mib,
@@ -80,6 +89,7 @@ pub(super) fn refuse_new_callers(
         connection.subscribed.get_or_init(|| protocol);
         return Ok(());
     }
+
     connection.record_shed(protocol);
     // An xDS client would keep the connection, and try only this replica again.
     if matches!(protocol, Protocol::Xds) && connection.subscribed.get().is_none() {
@@ -93,6 +103,7 @@ pub(super) fn refuse_new_callers(
 /// The crate `sysinfo` reads these files only from Rust 1.95.
 pub(crate) fn system_limit(root: &Path) -> Option<usize> {
     let mut lowest = size_in(&root.join("proc/meminfo"), "MemTotal:")?;
+
     let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     for line in cgroups.lines() {
         let (mount, cgroup, file) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
@@ -100,6 +111,7 @@ pub(crate) fn system_limit(root: &Path) -> Option<usize> {
             [_, "memory", cgroup] => ("sys/fs/cgroup/memory", cgroup, "memory.limit_in_bytes"),
             _ => continue,
         };
+
         for cgroup in Path::new(cgroup.trim_start_matches('/')).ancestors() {
             let text = read_to_string(root.join(mount).join(cgroup).join(file));
             // Without a limit, the file is missing or has the word `max`.
@@ -107,6 +119,7 @@ pub(crate) fn system_limit(root: &Path) -> Option<usize> {
             lowest = lowest.min(limit.unwrap_or(lowest));
         }
     }
+
     Some(lowest)
 }
 

@@ -59,7 +59,7 @@ pub(crate) struct Methods {
 }
 
 impl Api {
-    fn of(verb: &http::Method) -> Option<Api> {
+    fn from_verb(verb: &http::Method) -> Option<Api> {
         match *verb {
             http::Method::GET | http::Method::HEAD => Some(Get),
             http::Method::POST => Some(Post),
@@ -72,8 +72,11 @@ impl Api {
 
 impl Methods {
     pub(super) fn find_grpc(&self, path: &str) -> Result<&'static Method, Refusal> {
-        let found = self.grpc.iter().copied().find(|method| method.path == path);
-        found.ok_or(Refusal::UnknownMethod)
+        self.grpc
+            .iter()
+            .copied()
+            .find(|method| method.path == path)
+            .ok_or(Refusal::UnknownMethod)
     }
 
     pub(super) fn find_http(
@@ -81,7 +84,7 @@ impl Methods {
         verb: &http::Method,
         path: &str,
     ) -> Result<&'static Method, Refusal> {
-        let api = Api::of(verb);
+        let api = Api::from_verb(verb);
         let routes = || {
             self.http
                 .iter()
@@ -91,6 +94,7 @@ impl Methods {
         if let Some(method) = routes().find(|method| Some(method.api) == api) {
             return Ok(method);
         }
+
         let has = |api| routes().any(|method| method.api == api);
         Err(match (has(Get), has(Post)) {
             (true, true) => Refusal::WrongHttpMethod("GET, HEAD, POST"),
@@ -108,12 +112,12 @@ impl Methods {
         let path = path
             .trim_end_matches('/')
             .replacen("/eureka/uncached/", "/eureka/", 1);
-        let found = self
-            .eureka
+        let api = Api::from_verb(verb);
+        self.eureka
             .iter()
             .copied()
-            .find(|method| Some(method.api) == Api::of(verb) && matches(method.path, &path));
-        found.ok_or(Refusal::UnknownMethod)
+            .find(|method| Some(method.api) == api && matches(method.path, &path))
+            .ok_or(Refusal::UnknownMethod)
     }
 }
 

@@ -101,6 +101,7 @@ impl Quota {
             }
             Resource::Leases => (LEASES_MAX, Refusal::LeaseQuota(LEASES_MAX)),
         };
+
         let add = |used: usize| used.checked_add(amount).filter(|sum| *sum <= max);
         let used = &self.used[resource as usize];
         let taken = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
@@ -167,8 +168,8 @@ impl Quotas {
         }
     }
 
-    /// `None`: the client is no tenant.
-    pub(super) fn of(&self, client: &ClientConnection) -> Option<Arc<Quota>> {
+    /// Returns the quota that all connections of this client share. `None`: it is no tenant.
+    pub(super) fn for_client(&self, client: &ClientConnection) -> Option<Arc<Quota>> {
         if !client.is_tenant() {
             return None;
         }
@@ -176,10 +177,13 @@ impl Quotas {
             Some(identity) => Tenant::Identity(identity.clone()),
             None => Tenant::Host(client.address.ip()),
         };
+
+        // Quotas without a connection are removed only when the map would have to grow.
         let mut by_tenant = self.by_tenant.lock();
         if by_tenant.len() == by_tenant.capacity() {
             by_tenant.retain(|_, quota| quota.strong_count() > 0);
         }
+
         let known = by_tenant.entry(tenant).or_default();
         let quota = known.upgrade().unwrap_or_else(|| {
             Arc::new(Quota {
@@ -214,7 +218,7 @@ mod tests {
             not_after: u64::MAX,
         });
         client.subject = Subject::Role(role);
-        quotas.of(&client)
+        quotas.for_client(&client)
     }
 
     fn service(quotas: &Quotas, name: &str) -> Arc<Quota> {
@@ -243,7 +247,7 @@ mod tests {
         assert!(connect(&quotas, Role::Operator("ann".into())).is_none());
         assert!(connect(&quotas, Role::Replica(Some(1))).is_none());
         let plain_text = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
-        assert!(quotas.of(&plain_text).is_none());
+        assert!(quotas.for_client(&plain_text).is_none());
     }
 
     #[test]

@@ -83,6 +83,7 @@ impl From<Refusal> for Status {
             Refusal::LeaseQuota(_) => ("lease_quota", with_pushback(exhausted(message))),
             Refusal::Overload => ("overload", with_pushback(exhausted(message))),
         };
+
         let reason = MetadataValue::from_static(reason);
         status.metadata_mut().insert(REASON, reason);
         status
@@ -102,6 +103,7 @@ impl Refusals {
         if code == Code::Ok {
             return;
         }
+
         let reason = metadata.get(REASON).and_then(|value| value.to_str().ok());
         match (reason, code) {
             (Some(reason), _) => self.count(reason),

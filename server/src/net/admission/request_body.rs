@@ -51,8 +51,13 @@ where
         // Only this instance of the service is known to be ready.
         let clone = self.0.clone();
         let mut inner = mem::replace(&mut self.0, clone);
-        let (connection, method) = (call.connection, call.method);
-        let (head, body) = call.request.into_parts();
+
+        let Call {
+            connection,
+            method,
+            request,
+        } = call;
+        let (head, body) = request.into_parts();
         Box::pin(async move {
             let request = Request::from_parts(head, limit(body, method).await?);
             let call = Call {
@@ -119,6 +124,7 @@ where
         }
         Ok(())
     };
+
     let in_time = timeout(REQUEST_TIMEOUT, reading).await;
     in_time.map_err(|_| Refusal::Incomplete)??;
     Ok(received.into())

@@ -55,7 +55,9 @@ impl RequestMetrics {
             Api::Put => "PUT ",
             Api::Delete => "DELETE ",
         };
-        let (method, code) = (MethodLabel(verb, method.path), CodeLabel(code));
+        let method = MethodLabel(verb, method.path);
+        let code = CodeLabel(code);
+
         self.counts.get_or_create(&Outcome { method, code }).inc();
         let durations = self.durations.get_or_create(&Name { method });
         durations.observe(duration.as_secs_f64());

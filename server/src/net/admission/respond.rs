@@ -77,7 +77,9 @@ where
         let is_grpc = match self.protocols {
             Protocols::Grpc => true,
             Protocols::Http | Protocols::Eureka => false,
-            Protocols::Both => (request.headers().get(CONTENT_TYPE))
+            Protocols::Both => request
+                .headers()
+                .get(CONTENT_TYPE)
                 .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")),
         };
         let method = classify(
@@ -86,17 +88,25 @@ where
             is_grpc,
             self.protocols,
         );
+
         // The fields are evaluated only if the span is enabled.
         let span = debug_span!(
             "request",
             method = method.ok().map(Method::name),
             client = client.name_and_address(),
         );
+
+        // A proxy may send requests of the HTTP API for its users.
         let is_http_api = !is_grpc && !matches!(self.protocols, Protocols::Eureka);
-        let user = client.user(request.headers()).filter(|_| is_http_api);
+        let user = if is_http_api {
+            client.user(request.headers())
+        } else {
+            None
+        };
         request
             .extensions_mut()
             .insert(user.map_or_else(|| Arc::clone(client), Arc::new));
+
         let result = span.in_scope(|| match method {
             Ok(method) => Either::Left(self.inner.call(Call {
                 connection: Arc::clone(&self.connection),
@@ -126,6 +136,7 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
             Err(status) if self.is_grpc => status.into_http(),
             Err(status) => HttpError::from(status).into_response().map(Body::new),
         };
+
         // An error of either protocol has its status as an extension.
         let error = response.extensions().get::<Status>();
         let Connection {
@@ -142,6 +153,7 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
                 .count(method, code, self.started.elapsed());
         }
         debug!(error = error.map(Status::message), "responding");
+
         let is_essential = self.method.is_some_and(Method::is_essential) || client.is_privileged();
         let connection = Arc::clone(&self.connection);
         let response = response.map(|body| ResponseBody::new(body, connection, is_essential));

@@ -63,6 +63,7 @@ impl HttpBody for ResponseBody {
             ready!(pause.as_mut().poll(context));
             self.pause = None;
         }
+
         let frame = Pin::new(&mut self.body).poll_frame(context);
         frame.map_ok(|frame| self.count(frame))
     }

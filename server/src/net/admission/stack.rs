@@ -47,6 +47,6 @@ pub(crate) fn stack(
 
 /// Checks that the role of a client allows its request.
 fn authorize(_: &Connection, method: &Method, extensions: &http::Extensions) -> Result<(), Status> {
-    let client = ClientConnection::of(extensions)?;
+    let client = ClientConnection::from_extensions(extensions)?;
     client.require(method.access, method.name(), method.action)
 }

@@ -47,6 +47,7 @@ where
         let Some(quota) = call.connection.quota.clone().filter(is_charged) else {
             return Either::Left(self.0.call(call.request).map_err(never as fn(_) -> _));
         };
+
         // Only this instance of the service is known to be ready.
         let clone = self.0.clone();
         let inner = mem::replace(&mut self.0, clone);
@@ -64,11 +65,13 @@ async fn throttle<S>(
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
+    // A unary request is charged until it is answered, and a stream until it ends.
     let subscriptions = match kind {
         Kind::Lookup | Kind::LongRead | Kind::Change | Kind::Peer => {
             let bytes = request.body().size_hint().lower() as usize;
             let weight = (1 + bytes / BYTES_PER_WEIGHT).min(WEIGHT_MAX);
             let _in_progress = Permit::acquire(&quota, Resource::Requests, weight)?;
+
             let _running = match kind {
                 Kind::Change => quota.wait_to_run(weight).await,
                 Kind::LongRead => quota.wait_to_run(LONG_READ_WEIGHT).await,
@@ -81,6 +84,7 @@ where
         Kind::Keepalive => 0,
     };
     let permit = Permit::acquire(&quota, Resource::Subscriptions, subscriptions)?;
+
     // The stream takes more permits for its subscriptions or leases.
     request.extensions_mut().insert(quota);
     let Ok(response) = inner.call(request).await;

@@ -61,23 +61,9 @@ impl Opening {
     pub(crate) fn receive(&mut self, received: &[u8]) {
         let searched = self.bytes.len().saturating_sub(EMPTY_LINE.len());
         self.bytes.extend_from_slice(received);
+
         if self.progress == Progress::Connected {
-            if self.bytes.starts_with(PREFACE) {
-                self.progress = Progress::Http2(PREFACE.len());
-            } else if self.bytes.first() == Some(&TLS_HANDSHAKE) {
-                // The server answers at once with something else, so that the client knows that
-                // there is no TLS here.
-                self.progress = Progress::Request;
-            } else if !PREFACE.starts_with(&self.bytes) {
-                // Empty lines before a request are no request.
-                let first = self.bytes.iter().position(|byte| !b"\r\n".contains(byte));
-                let searched = searched.max(first.unwrap_or(self.bytes.len()));
-                let mut rest = self.bytes[searched..].windows(EMPTY_LINE.len());
-                let has_head = rest.any(|window| window == EMPTY_LINE);
-                if has_head || self.bytes.len() > FRAME_BYTES_MAX {
-                    self.progress = Progress::Request;
-                }
-            }
+            self.progress = self.read_greeting(searched);
         }
         if let Progress::Http2(next) = self.progress {
             self.progress = self.read_frames(next);
@@ -85,10 +71,39 @@ impl Opening {
         if received.is_empty() {
             self.progress = Progress::Request;
         }
+
         match self.progress {
             Progress::Connected => {}
             Progress::Http2(next) => self.ready = next.min(self.bytes.len()),
             Progress::Request => self.ready = self.bytes.len(),
+        }
+    }
+
+    /// Looks for the HTTP/2 preface, or for the end of the head of an HTTP/1.1 request. The first
+    /// `searched` bytes are known not to begin that end.
+    fn read_greeting(&self, searched: usize) -> Progress {
+        if self.bytes.starts_with(PREFACE) {
+            return Progress::Http2(PREFACE.len());
+        }
+        if self.bytes.first() == Some(&TLS_HANDSHAKE) {
+            // The server answers at once with something else, so that the client knows that there
+            // is no TLS here.
+            return Progress::Request;
+        }
+        if PREFACE.starts_with(&self.bytes) {
+            return Progress::Connected;
+        }
+
+        // Empty lines before a request are no request.
+        let first = self.bytes.iter().position(|byte| !b"\r\n".contains(byte));
+        let start = searched.max(first.unwrap_or(self.bytes.len()));
+        let has_head = self.bytes[start..]
+            .windows(EMPTY_LINE.len())
+            .any(|window| window == EMPTY_LINE);
+        if has_head || self.bytes.len() > FRAME_BYTES_MAX {
+            Progress::Request
+        } else {
+            Progress::Connected
         }
     }
 
@@ -100,6 +115,7 @@ impl Opening {
             if length > FRAME_BYTES_MAX {
                 return Progress::Request;
             }
+
             if head[3] == HEADERS {
                 let Some(block) = self.bytes.get_mut(next..end) else {
                     break;
@@ -133,6 +149,7 @@ fn shorten_authority(block: &mut [u8]) {
     let Some((length, value)) = block[name + NAME.len()..].split_first_mut() else {
         return;
     };
+
     // HPACK string length. Lengths from 127 continue in the next bytes; the highest bit marks
     // compression.
     let (length, skipped) = match (*length, &*value) {
@@ -146,8 +163,11 @@ fn shorten_authority(block: &mut [u8]) {
     let Some(value) = value.get_mut(skipped..skipped + length) else {
         return;
     };
-    let others = value.iter().position(|byte| *byte == b',');
-    for byte in others.map(|at| &mut value[at..]).into_iter().flatten() {
+
+    let Some(comma) = value.iter().position(|byte| *byte == b',') else {
+        return;
+    };
+    for byte in &mut value[comma..] {
         if !byte.is_ascii_alphanumeric() {
             *byte = b'.';
         }

@@ -22,25 +22,39 @@ const ASK_INTERVAL: Duration = Duration::from_secs(2);
 /// Asks the configured `addresses` for their cluster, again and again. Members are left out: Raft
 /// detects theirs.
 pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
-    let (peers, own) = (&cluster.peers, cluster.peers.own());
+    let peers = &cluster.peers;
+    let local = peers.local();
     loop {
-        let members = peers.ids().into_iter().filter_map(|id| peers.address(id));
-        let mut known: Vec<String> = members.collect();
-        known.push(own.contact.address.clone());
+        let mut known: Vec<String> = peers
+            .ids()
+            .into_iter()
+            .filter_map(|id| peers.address(id))
+            .collect();
+        known.push(local.contact.address.clone());
+
         let others = addresses.iter().filter(|address| !known.contains(address));
         let asked = others.map(|address| async move {
-            let answer = identify_at(&own.dialer, address, 0, own.id, own.contact.disk_id).await;
+            let answer =
+                identify_at(&local.dialer, address, 0, local.id, local.contact.disk_id).await;
             let cluster_id = answer.ok()?.cluster_id;
-            (![0, own.cluster_id].contains(&cluster_id)).then(|| OtherPeer {
+            let is_other_cluster = cluster_id != 0 && cluster_id != local.cluster_id;
+            is_other_cluster.then(|| OtherPeer {
                 address: address.clone(),
                 cluster_id,
             })
         });
         let found = join_all(asked).await.into_iter().flatten().next();
+
         let before = cluster.other_clusters.replace_peer(found.clone());
-        if let Some(peer) = found.filter(|peer| before.as_ref() != Some(peer)) {
-            warn!("{}", other_clusters::of_peer(own.id, own.cluster_id, &peer));
+        if let Some(peer) = found
+            && before.as_ref() != Some(&peer)
+        {
+            warn!(
+                "{}",
+                other_clusters::peer_alarm(local.id, local.cluster_id, &peer)
+            );
         }
+
         sleep(ASK_INTERVAL).await;
     }
 }

@@ -39,27 +39,32 @@ pub(super) enum Decision {
 /// A cluster is created by all founders or by none. Otherwise a founder that lost its disk could
 /// vote twice in one term. If a founder has a cluster already, this replica can only join that.
 pub(super) fn decide_new_cluster(
-    own: &NewReplica,
+    replica: &NewReplica,
     addresses: &BTreeMap<u64, String>,
     answers: &BTreeMap<u64, IdentifyResult>,
 ) -> Result<Decision, BootstrapError> {
     let mut founders = BTreeMap::from([(
-        own.id,
+        replica.id,
         Member {
-            address: own.address.clone(),
-            disk_id: own.disk_id,
+            address: replica.address.clone(),
+            disk_id: replica.disk_id,
         },
     )]);
-    let (mut silent, mut reasons_to_wait, mut members) = (Vec::new(), Vec::new(), Vec::new());
+    let mut silent = Vec::new();
+    let mut reasons_to_wait = Vec::new();
+    // The answers of founders that belong to a cluster already.
+    let mut members = Vec::new();
+
     for (id, answer) in answers {
         let Ok(answer) = answer else {
             silent.push(*id);
             continue;
         };
-        if let Some(founder_problem) = founder_problem(*id, answer, addresses) {
-            reasons_to_wait.push(founder_problem);
+        if let Some(problem) = founder_problem(*id, answer, addresses) {
+            reasons_to_wait.push(problem);
             continue;
         }
+
         if answer.cluster_id != 0 {
             members.push(Ok(answer.clone()));
         }
@@ -69,24 +74,26 @@ pub(super) fn decide_new_cluster(
         };
         founders.insert(*id, member);
     }
-    let is_whole = silent.is_empty() && reasons_to_wait.is_empty();
+
+    let all_answered = silent.is_empty() && reasons_to_wait.is_empty();
     let has_same_founders = |member: &IdentifyResponse| {
-        member.cluster_id == cluster_id(&founders) && member.known_disk == own.disk_id
+        member.cluster_id == cluster_id(&founders) && member.known_disk == replica.disk_id
     };
-    if is_whole && members.iter().flatten().all(has_same_founders) {
+    if all_answered && members.iter().flatten().all(has_same_founders) {
         return Ok(Decision::Found(founders));
     }
+
     if !members.is_empty() {
-        return Ok(match decide_join(own, &members)? {
+        return Ok(match decide_join(replica, &members)? {
             Decision::Wait(waiting_for) => Decision::WaitForAdmission(waiting_for),
             decision => decision,
         });
     }
-    let mut reasons = reasons_to_wait;
+
     if !silent.is_empty() {
-        reasons.push(format!("{} to answer", list(&silent)));
+        reasons_to_wait.push(format!("{} to answer", list(&silent)));
     }
-    Ok(Decision::Wait(reasons.join("; ")))
+    Ok(Decision::Wait(reasons_to_wait.join("; ")))
 }
 
 /// The addresses of a member and of the other voters, without this replica.
@@ -117,6 +124,7 @@ fn founder_problem(
     if answer.cluster_id != 0 {
         return None;
     }
+
     let others: Vec<u64> = answer.founders.clone();
     if others.iter().copied().eq(addresses.keys().copied()) {
         return None;
@@ -135,11 +143,14 @@ fn founder_problem(
 
 /// Decides for a replica that creates no cluster: it joins as soon as a member knows it.
 pub(super) fn decide_join(
-    own: &NewReplica,
+    replica: &NewReplica,
     answers: &[IdentifyResult],
 ) -> Result<Decision, BootstrapError> {
-    let answered = || answers.iter().flatten();
-    let mut members = answered().filter(|answer| answer.cluster_id != 0);
+    let mut members = answers
+        .iter()
+        .flatten()
+        .filter(|answer| answer.cluster_id != 0);
+
     // A replica that was removed may still answer, even if its key was stolen. So all members must
     // agree.
     let mut others = members.clone();
@@ -152,17 +163,19 @@ pub(super) fn decide_join(
             first.address, other.address
         )));
     }
+
     if members.clone().any(|answer| answer.removed) {
-        return Err(BootstrapError::Removed { id: own.id });
+        return Err(BootstrapError::Removed { id: replica.id });
     }
-    if let Some(knows) = members
+    if let Some(member) = members
         .clone()
-        .find(|answer| answer.known_disk == own.disk_id)
+        .find(|answer| answer.known_disk == replica.disk_id)
     {
-        return Ok(Decision::Join(knows.cluster_id));
+        return Ok(Decision::Join(member.cluster_id));
     }
+
     let knows_other_disk = members.clone().find(|answer| answer.known_disk != 0);
-    let NewReplica { id, address, .. } = own;
+    let NewReplica { id, address, .. } = replica;
     Ok(Decision::Wait(match (knows_other_disk, members.next()) {
         (Some(member), _) => format!(
             "`trimtab cluster readmit {id}`: the cluster at {} knows replica {id} with another \
@@ -175,11 +188,15 @@ pub(super) fn decide_join(
             member.address
         ),
         (None, None) => {
-            let problems = answers.iter().map(|answer| match answer {
-                Ok(answer) => format!("the replica at {} has no cluster either", answer.address),
-                Err(error) => error.clone(),
-            });
-            let problems: Vec<String> = problems.collect();
+            let problems: Vec<String> = answers
+                .iter()
+                .map(|answer| match answer {
+                    Ok(answer) => {
+                        format!("the replica at {} has no cluster either", answer.address)
+                    }
+                    Err(error) => error.clone(),
+                })
+                .collect();
             format!("a member to answer: {}", problems.join("; "))
         }
     }))

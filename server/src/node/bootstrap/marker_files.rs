@@ -11,8 +11,8 @@ use crate::raft::storage::recovery::files_in;
 /// `--join` uses them, too.
 const REJOIN: &str = "rejoin";
 
-/// Id of the cluster that this replica created alone, without data. Removed when the registry may
-/// no longer step back.
+/// Id of the cluster that this replica created alone, without data. The file is removed when the
+/// replica may no longer give up that cluster for an older one.
 const NEW: &str = "new-registry";
 
 #[derive(Clone, Debug)]
@@ -26,8 +26,8 @@ impl MarkerFiles {
         Self { directory }
     }
 
-    /// Moves the data of a registry that stepped back to a subdirectory. Called at the start, when
-    /// no file is open. After a crash, the next start completes it.
+    /// Moves the data of a registry that was given up to a subdirectory. Call it at the start, when
+    /// no file is open. After a crash, the next start completes the move.
     pub fn archive_data(&self) -> io::Result<()> {
         let Some(cluster_id) = self.read(NEW)? else {
             return Ok(());
@@ -35,20 +35,22 @@ impl MarkerFiles {
         if self.read(REJOIN)?.is_none() {
             return Ok(());
         }
-        let kept = self.archive_path(&cluster_id);
-        fs::create_dir_all(&kept)?;
+
+        let archive = self.archive_path(&cluster_id);
+        fs::create_dir_all(&archive)?;
         let mut names = files_in(&self.directory)?;
         names.push(CALLERS_FILE.to_owned());
         for name in names {
-            let moved = fs::rename(self.directory.join(&name), kept.join(&name));
+            let moved = fs::rename(self.directory.join(&name), archive.join(&name));
             unless_missing(moved)?;
         }
-        sync_directory(&kept)?;
-        tracing::info!(path = %kept.display(), "kept the data of the abandoned cluster");
+        sync_directory(&archive)?;
+
+        tracing::info!(path = %archive.display(), "kept the data of the abandoned cluster");
         self.remove(NEW)
     }
 
-    /// Directory for the data of a registry that stepped back.
+    /// Directory for the data of a registry that was given up for an older cluster.
     pub(super) fn archive_directory(&self, cluster_id: u64) -> PathBuf {
         self.archive_path(&format!("{cluster_id:016x}"))
     }
@@ -68,8 +70,8 @@ impl MarkerFiles {
 
     /// The members that this replica must return to, if any.
     pub(super) fn members(&self) -> io::Result<Option<Vec<String>>> {
-        let noted = self.read(REJOIN)?;
-        Ok(noted.map(|members| members.split(',').map(str::to_owned).collect()))
+        let content = self.read(REJOIN)?;
+        Ok(content.map(|members| members.split(',').map(str::to_owned).collect()))
     }
 
     pub(super) fn write_rejoin(&self, members: &[String]) -> io::Result<()> {
@@ -85,10 +87,10 @@ impl MarkerFiles {
         replace_file(&self.directory.join(NEW), content.as_bytes())
     }
 
-    /// Whether this replica created the cluster alone and may still step back.
+    /// Whether this replica created the cluster alone, and may still give it up for an older one.
     pub(super) fn is_new(&self, cluster_id: u64) -> bool {
-        let noted = self.read(NEW).ok().flatten();
-        noted.is_some_and(|noted| noted == format!("{cluster_id:016x}"))
+        let content = self.read(NEW).ok().flatten();
+        content.is_some_and(|content| content == format!("{cluster_id:016x}"))
     }
 
     pub(super) fn remove_new(&self) -> io::Result<()> {

@@ -47,7 +47,8 @@ impl BootstrapServer {
         let (waiting_for, status_text) = watch::channel(String::new());
         let (contacts, contact) = watch::channel(None);
         let answer = watch::Sender::new(answer);
-        let asked = BootstrapPeer {
+
+        let peer = BootstrapPeer {
             answer: answer.subscribe(),
             waiting_for: status_text.clone(),
             contacts,
@@ -56,9 +57,10 @@ impl BootstrapServer {
             let status = not_yet(&status_text);
             async move { status.into_http::<tonic::body::Body>() }
         };
-        let routes = Routes::new(PeerServer::new(asked))
+        let routes = Routes::new(PeerServer::new(peer))
             .add_service(HealthService::Bootstrapping.into_server())
             .into_axum_router();
+
         let server = tokio::spawn(acceptor.clone().serve(
             listener,
             Port::Main,
@@ -75,14 +77,18 @@ impl BootstrapServer {
         }
     }
 
-    /// The first member of a cluster other than `own` that sends Raft messages here, before the
-    /// call or within `wait`.
-    pub(super) async fn contacted(&self, own: u64, wait: Duration) -> Option<OtherMember> {
+    /// The first member of a cluster other than `own_cluster_id` that sends Raft messages here,
+    /// before the call or within `wait`.
+    pub(super) async fn contacted(
+        &self,
+        own_cluster_id: u64,
+        wait: Duration,
+    ) -> Option<OtherMember> {
         let mut contact = self.contact.clone();
         let is_other = |contact: &Option<OtherMember>| {
             contact
                 .as_ref()
-                .is_some_and(|member| member.cluster_id != own)
+                .is_some_and(|member| member.cluster_id != own_cluster_id)
         };
         let contacted = timeout(wait, contact.wait_for(is_other)).await;
         contacted.ok()?.ok()?.clone()
@@ -97,9 +103,9 @@ impl BootstrapServer {
     /// changed.
     pub(super) fn set_waiting_for(&self, waiting_for: &str) -> bool {
         self.waiting_for.send_if_modified(|current| {
-            let is_news = *current != waiting_for;
+            let has_changed = *current != waiting_for;
             waiting_for.clone_into(current);
-            is_news
+            has_changed
         })
     }
 
@@ -145,8 +151,8 @@ impl Peer for BootstrapPeer {
         &self,
         request: Request<Streaming<RaftRequest>>,
     ) -> Result<Response<RaftResponse>, Status> {
-        if let Some(sent) = request.into_inner().message().await?
-            && let Some(member) = OtherMember::of(&sent)
+        if let Some(batch) = request.into_inner().message().await?
+            && let Some(member) = OtherMember::from_request(&batch)
         {
             self.contacts.send_replace(Some(member));
         }

@@ -39,8 +39,9 @@ pub(crate) struct Endpoint {
     host: String,
     port: String,
     path: String,
-    /// These two apply only on the registered port.
+    /// The instance's TLS identity, if the metrics are on its registered port.
     identity: Option<Identity>,
+    /// Whether the metrics are on the registered port, and that port speaks HTTP/2.
     is_http2: bool,
     /// The paths whose calls are not judged.
     pub(super) probes: Vec<String>,
@@ -65,25 +66,29 @@ impl<F: Future<Output: Send> + Send + 'static> Executor<F> for Tasks {
 }
 
 impl Endpoint {
-    pub(crate) fn of(instance: &Instance) -> Result<Endpoint, ScrapeError> {
+    pub(crate) fn from_instance(instance: &Instance) -> Result<Endpoint, ScrapeError> {
         let metadata = instance.metadata();
         let named = metadata
             .get(metrics_endpoint::KEY)
             .ok_or(ScrapeError::NoEndpoint)?;
+
         let parsed =
             metrics_endpoint::parse(named).zip(instance.address().as_str().rsplit_once(':'));
         let ((port, path), (host, own_port)) = parsed.ok_or(ScrapeError::InvalidEndpoint)?;
         let port = port.map_or(own_port.to_owned(), |port| port.to_string());
+        let is_registered_port = port == own_port;
+        let identity = match instance.tls_identity() {
+            Some(identity) if is_registered_port => Some(identity.as_str().into()),
+            _ => None,
+        };
+
         let probes = metadata
             .get(metrics_endpoint::PROBES_KEY)
             .into_iter()
             .flat_map(|paths| paths.split(','));
         Ok(Endpoint {
-            identity: instance
-                .tls_identity()
-                .filter(|_| port == own_port)
-                .map(|identity| identity.as_str().into()),
-            is_http2: port == own_port && metadata.protocol() == Some(Protocol::Http2),
+            identity,
+            is_http2: is_registered_port && metadata.protocol() == Some(Protocol::Http2),
             probes: probes.chain([path]).map(str::to_owned).collect(),
             host: host.to_owned(),
             port,
@@ -122,8 +127,10 @@ impl Connector {
         endpoint: &Endpoint,
     ) -> Result<(Incoming, DropGuard), ScrapeError> {
         let (stream, is_http2) = self.connect(endpoint).await?;
-        let (stream, tasks) = (TokioIo::new(stream), Tasks::default());
+        let stream = TokioIo::new(stream);
+        let tasks = Tasks::default();
         let guard = tasks.0.clone().drop_guard();
+
         let request = Request::builder()
             .header(ACCEPT, "text/plain;version=0.0.4")
             .header(USER_AGENT, "trimtab");
@@ -135,14 +142,12 @@ impl Connector {
                 .await
                 .map_err(failed)?;
             tasks.execute(connection);
-            sender
-                .send_request(
-                    request
-                        .uri(endpoint.to_string())
-                        .body(String::new())
-                        .map_err(failed)?,
-                )
-                .await
+
+            let request = request
+                .uri(endpoint.to_string())
+                .body(String::new())
+                .map_err(failed)?;
+            sender.send_request(request).await
         } else {
             let mut builder = http1::Builder::new();
             let (mut sender, connection) = builder
@@ -151,6 +156,7 @@ impl Connector {
                 .await
                 .map_err(failed)?;
             tasks.execute(connection);
+
             let request = request
                 .uri(&endpoint.path)
                 .header(HOST, endpoint.authority())
@@ -159,6 +165,7 @@ impl Connector {
                 .send_request(request.body(String::new()).map_err(failed)?)
                 .await
         };
+
         let response = response.map_err(failed)?;
         match response.status() {
             StatusCode::OK => Ok((response.into_body(), guard)),
@@ -172,7 +179,7 @@ impl Connector {
         }
     }
 
-    /// Also returns whether the connection is for HTTP/2.
+    /// Connects to an endpoint. Also returns whether the connection is for HTTP/2.
     async fn connect(&self, endpoint: &Endpoint) -> Result<(ClientStream, bool), ScrapeError> {
         let addresses = self.resolve(endpoint.authority()).await?;
         if let Some(local) = addresses
@@ -181,6 +188,7 @@ impl Connector {
         {
             return Err(ScrapeError::LocalAddress(local.ip()));
         }
+
         let stream = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
         let Some((credentials, identity)) =
@@ -188,6 +196,7 @@ impl Connector {
         else {
             return Ok((Either::Right(stream), endpoint.is_http2));
         };
+
         let mut config = credentials
             .current()
             .client_config(Expected::Identity(identity))
@@ -204,6 +213,7 @@ impl Connector {
         if let Ok(address) = authority.parse() {
             return Ok(vec![address]);
         }
+
         let permit = Arc::clone(&self.lookups).acquire_owned().await;
         let lookup = spawn_blocking(move || {
             let _until_it_ends = permit;

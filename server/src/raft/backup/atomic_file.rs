@@ -27,6 +27,7 @@ impl AtomicFile {
         if !overwrite && fs::symlink_metadata(path).is_ok() {
             return Err(exists(path));
         }
+
         let path = &link_target(path).map_err(failed("follow the link", path))?;
         // In the same directory, because a rename cannot cross file systems.
         let file = tempfile::Builder::new()
@@ -42,8 +43,9 @@ impl AtomicFile {
 
     /// Appends a chunk.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
-        let written = self.file.write_all(chunk);
-        written.map_err(failed("write", &self.path))
+        self.file
+            .write_all(chunk)
+            .map_err(failed("write", &self.path))
     }
 
     /// The temporary path, to read what was written so far.
@@ -54,8 +56,11 @@ impl AtomicFile {
     /// Syncs the file to disk and gives it its final name.
     pub fn finish(self) -> Result<(), BackupError> {
         let path = self.path;
-        let synced = self.file.as_file().sync_all();
-        synced.map_err(failed("write", &path))?;
+        self.file
+            .as_file()
+            .sync_all()
+            .map_err(failed("write", &path))?;
+
         let renamed = if self.overwrite {
             self.file.persist(&path)
         } else {
@@ -65,6 +70,7 @@ impl AtomicFile {
             io::ErrorKind::AlreadyExists => exists(&path),
             _ => failed("write", &path)(error.error),
         })?;
+
         File::open(parent(&path))
             .and_then(|directory| directory.sync_all())
             .map_err(failed("sync the directory of", &path))
@@ -77,6 +83,7 @@ fn link_target(path: &Path) -> io::Result<PathBuf> {
     if path.is_symlink() {
         path.try_exists()?;
     }
+
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {
         if !path.is_symlink() {

@@ -75,10 +75,12 @@ impl StoppedReplica {
             }
             Err(error) => return Err(error.into()),
         };
+
         let saved = saved.ok_or_else(|| BackupError::NothingFounded {
             directory: directory.to_owned(),
         })?;
         check_entries(&saved).map_err(StartError::from)?;
+
         let unusable = |reason: String| BackupError::State {
             path: directory.to_owned(),
             reason,
@@ -88,6 +90,7 @@ impl StoppedReplica {
             decode_state(&saved.snapshot.data).map_err(|error| unusable(error.to_string()))?;
         let snapshot = state.registry.applied();
         apply_log(&mut state.registry, saved.entries).map_err(unusable)?;
+
         Ok(Self {
             identity,
             state,
@@ -136,7 +139,8 @@ fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), String>
         if at.index <= registry.applied().index {
             continue;
         }
-        // A new cluster does not use the old membership.
+
+        // Changes of members are skipped, because a new cluster does not use the old members.
         let command = command_of(&entry)
             .map_err(|error| format!("log entry {} cannot be applied: {error}", at.index))?;
         let Some(command) = command else {

@@ -31,6 +31,7 @@ impl SnapshotFile {
     pub fn read_from(source: impl Read, length: u64, path: &Path) -> Result<Self, BackupError> {
         let content = read_bounded(source, length, path)?;
         let bytes = content.len() as u64;
+
         let (mut header, state) = decode(&content).map_err(|source| {
             let path = path.to_owned();
             match source {
@@ -42,6 +43,7 @@ impl SnapshotFile {
             path: path.to_owned(),
             reason: error.to_string(),
         })?;
+
         // The file may come from a stranger. The checksum proves nothing.
         header.version = chosen_name(&header.version);
         Ok(Self {
@@ -69,6 +71,7 @@ fn read_bounded(source: impl Read, length: u64, path: &Path) -> Result<Bytes, Ba
     if length > FILE_BYTES_MAX {
         return Err(too_large(length));
     }
+
     let mut content = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
     // Pipes and devices report no length.
     let mut bounded = source.take(FILE_BYTES_MAX + 1);

@@ -49,10 +49,12 @@ pub fn encode(header: &SnapshotFileHeader, mut state: Bytes) -> Vec<Bytes> {
     start.put_u32_le(VERSION);
     start.put_u32_le(header.len() as u32);
     start.put_slice(&header);
+
     let mut parts = vec![start.freeze()];
     while !state.is_empty() {
         parts.push(state.split_to(state.len().min(CHUNK_BYTES)));
     }
+
     let mut checksum = Checksum::default();
     for part in &parts {
         checksum.update(part);
@@ -66,6 +68,7 @@ pub fn decode(file: &Bytes) -> Result<(SnapshotFileHeader, Bytes), FormatError> 
     if !file.starts_with(MAGIC) {
         return Err(FormatError::Foreign);
     }
+
     // Check the checksum first: nothing else in a damaged file can be trusted.
     let (content, checksum) = file
         .split_last_chunk::<CHECKSUM_BYTES>()
@@ -73,6 +76,7 @@ pub fn decode(file: &Bytes) -> Result<(SnapshotFileHeader, Bytes), FormatError> 
     if trimtab_proto::checksum(content) != u64::from_le_bytes(*checksum) {
         return Err(FormatError::Damaged);
     }
+
     let damaged = |_| FormatError::Damaged;
     let mut content = file.slice(..content.len());
     let _magic = content.try_get_u64_le().map_err(damaged)?;
@@ -80,6 +84,7 @@ pub fn decode(file: &Bytes) -> Result<(SnapshotFileHeader, Bytes), FormatError> 
     if version != VERSION {
         return Err(FormatError::Version { found: version });
     }
+
     let header_length = content.try_get_u32_le().map_err(damaged)? as usize;
     if header_length > content.len() {
         let reason = format!("it claims {header_length} bytes");

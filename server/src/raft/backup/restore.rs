@@ -56,50 +56,56 @@ pub struct Restored {
 pub fn restore(
     snapshot: SnapshotFile,
     directory: &Path,
-    plan: &RestoreOptions,
+    options: &RestoreOptions,
 ) -> Result<Restored, BackupError> {
     check_empty(directory)?;
+
     let mut registry = snapshot.state.registry;
-    let own = Role::Replica(Some(plan.replica_id));
+    let own_role = Role::Replica(Some(options.replica_id));
     let is_own = |identity: &text::Identity| {
-        RoleMapping::builtin(&identity.as_str().into()).as_ref() == Some(&own)
+        RoleMapping::builtin(&identity.as_str().into()).as_ref() == Some(&own_role)
     };
     if registry.revoked().keys().any(is_own) {
         return Err(BackupError::Revoked {
-            id: plan.replica_id,
+            id: options.replica_id,
         });
     }
+
     let applied = registry.applied();
     let too_far = || BackupError::TooFar {
         index: applied.index,
-        jump: plan.jump,
+        jump: options.jump,
     };
-    let index = applied.index.checked_add(plan.jump);
+    let index = applied
+        .index
+        .checked_add(options.jump)
+        .filter(|index| *index < INDEX_MAX)
+        .ok_or_else(too_far)?;
     let at = Position {
-        index: index
-            .filter(|index| *index < INDEX_MAX)
-            .ok_or_else(too_far)?,
+        index,
         term: applied.term.saturating_add(1),
     };
     registry.rebase_revisions(at).map_err(|_| too_far())?;
     registry.suspect_all();
-    let fresh = Identity::of_new(plan.replica_id, rand::random());
+
+    let fresh = Identity::without_cluster(options.replica_id, rand::random());
     let founder = Member {
-        address: plan.advertise.clone(),
+        address: options.advertise.clone(),
         disk_id: fresh.disk_id,
     };
-    let founders = BTreeMap::from([(plan.replica_id, founder)]);
+    let founders = BTreeMap::from([(options.replica_id, founder)]);
     let identity = Identity {
         cluster_id: cluster_id(&founders),
         ..fresh
     };
+
     let founded = founded_with(&founders, &registry, snapshot.header.cluster_id);
     Storage::make(
         directory,
         identity,
         &founded.snapshot,
         &founded.hard_state,
-        plan.settle,
+        options.settle,
     )?;
     Ok(Restored {
         identity,
@@ -118,6 +124,7 @@ fn check_empty(directory: &Path) -> Result<(), BackupError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(failed(error)),
     };
+
     // The list of callers of a replica whose log was removed may stay: the same callers connect to
     // the new replica. A new ext4 volume has `lost+found`.
     let may_stay = |entry: &DirEntry| {
@@ -127,6 +134,7 @@ fn check_empty(directory: &Path) -> Result<(), BackupError> {
     let Some(entry) = entries.find(|entry| !entry.as_ref().is_ok_and(may_stay)) else {
         return Ok(());
     };
+
     let found = entry.map_err(failed)?.file_name();
     check_complete(directory)?;
     Err(BackupError::NotEmpty {

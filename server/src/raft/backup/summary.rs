@@ -10,14 +10,14 @@ pub struct Summary {
 }
 
 pub fn summarize(registry: &Registry) -> Summary {
-    let mut summarize = Summary {
+    let mut summary = Summary {
         services: registry.services().len() as u64,
         groups: 0,
         instances: 0,
     };
     for service in registry.services() {
-        summarize.groups += service.groups().len() as u64;
-        summarize.instances += service.instances().len() as u64;
+        summary.groups += service.groups().len() as u64;
+        summary.instances += service.instances().len() as u64;
     }
-    summarize
+    summary
 }

@@ -79,7 +79,7 @@ fn plan() -> RestoreOptions {
 /// Appends entries to the log in a data directory. The last `unconfirmed` are not known to be
 /// committed.
 fn append(directory: &Path, entries: &[Entry], unconfirmed: u64) {
-    let identity = Identity::of_new(plan().replica_id, 1);
+    let identity = Identity::without_cluster(plan().replica_id, 1);
     let mut storage = Storage::open(directory, identity).expect("opens");
     let last = entries.last().expect("some");
     let hard_state = HardState {
@@ -194,7 +194,7 @@ fn registry_counts_as_new_only_at_the_first_start_after_a_restore() {
     let data = directory.path().join("data");
     restore(snapshot(), &data, &plan()).expect("restored");
     let settles_for = || {
-        let identity = Identity::of_new(plan().replica_id, 1);
+        let identity = Identity::without_cluster(plan().replica_id, 1);
         let storage = Storage::open(&data, identity).expect("opens");
         storage.settles_for()
     };

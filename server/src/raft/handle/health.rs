@@ -40,42 +40,54 @@ impl Handle {
     pub(crate) fn leader_if_current(&self) -> Option<u64> {
         let may_be_stale = self.may_be_stale();
         let status = self.inner.status.borrow();
-        status
-            .leader()
-            .filter(|_| !may_be_stale && status.caught_up && !status.is_stuck)
+        if may_be_stale || !status.caught_up || status.is_stuck {
+            return None;
+        }
+        status.leader()
     }
 
     /// Updates the health until it is cancelled.
     pub(crate) async fn check_health(self) {
-        let (mut status, mut table) = (self.status(), self.inner.peers.table());
-        let (began, mut check) = (Instant::now(), ServingCheck::default());
-        let (mut leaderless_since, mut asks_since) = (None, None);
-        let (mut ticks, mut is_tick) = (ticks(CHECK_INTERVAL), true);
+        let mut status = self.status();
+        let mut table = self.inner.peers.table();
+        let began = Instant::now();
+        let mut check = ServingCheck::default();
+        let mut leaderless_since = None;
+        let mut asks_since = None;
+        let mut ticks = ticks(CHECK_INTERVAL);
+        let mut is_tick = true;
+
         loop {
-            let (now, own) = (Instant::now(), status.borrow().clone());
-            leaderless_since = (!own.has_leader()).then(|| leaderless_since.unwrap_or(now));
+            let now = Instant::now();
+            let consensus = status.borrow().clone();
+            leaderless_since = (!consensus.has_leader()).then(|| leaderless_since.unwrap_or(now));
+
             // A replica that starts has no clients yet.
-            let is_current = !own.caught_up || self.leader_if_current().is_some();
-            let must_ask = check.observe(now - began, is_current, own.is_leader());
+            let is_current = !consensus.caught_up || self.leader_if_current().is_some();
+            let must_ask = check.observe(now - began, is_current, consensus.is_leader());
             asks_since = must_ask.then(|| asks_since.unwrap_or(now));
             if let Some(since) = asks_since {
                 if is_tick || since == now {
                     self.inner.peers.refresh_table();
                 }
                 // An older answer may name the leader before the last election.
-                if let Some((at, leader)) = self.leader_of_others().filter(|(at, _)| *at >= since) {
+                if let Some((at, leader)) = self.leader_of_others()
+                    && at >= since
+                {
                     check.other_is_current(at - began, leader);
                 }
             }
+
             self.publish(Health {
-                failure: own.fatal.clone(),
-                has_caught_up: own.caught_up,
+                failure: consensus.fatal.clone(),
+                has_caught_up: consensus.caught_up,
                 serving: check.serving(now - began),
                 has_no_quorum: leaderless_since.is_some_and(|since| now >= since + ELECTION_TIME),
             });
+
             is_tick = tokio::select! {
                 _ = ticks.tick() => true,
-                () = health_may_change(&mut status, &own) => false,
+                () = health_may_change(&mut status, &consensus) => false,
                 _ = table.changed(), if must_ask => false,
             };
         }
@@ -85,10 +97,11 @@ impl Handle {
     fn leader_of_others(&self) -> Option<(Instant, u64)> {
         let table = self.inner.peers.table();
         let table = table.borrow();
-        let answers = table
+        table
             .values()
-            .filter_map(|peer| Some((peer.answered_at, peer.last.leader_if_current?)));
-        answers.filter(|(_, leader)| *leader != self.id()).max()
+            .filter_map(|peer| Some((peer.answered_at, peer.last.leader_if_current?)))
+            .filter(|(_, leader)| *leader != self.id())
+            .max()
     }
 
     fn publish(&self, health: Health) {
@@ -103,6 +116,7 @@ impl Handle {
                 );
             }
         }
+
         if health != before {
             self.inner.health.send_replace(health);
         }

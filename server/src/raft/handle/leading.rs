@@ -17,6 +17,7 @@ impl Handle {
             let Ok(term) = leading.map(|status| status.term) else {
                 return;
             };
+
             let work = async {
                 work(term).await;
                 std::future::pending().await

@@ -26,6 +26,7 @@ impl Handle {
     ) -> Result<bool, ProposeError> {
         let (reply, answer): (Reply<Option<u64>>, _) = oneshot::channel();
         self.queue(Input::Change(change, record, reply), Priority::High)?;
+
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
         let unknown = || ProposeError::Unknown {
             reason: format!("it was not made within {} s", OUTCOME_TIMEOUT.as_secs()),
@@ -39,6 +40,7 @@ impl Handle {
         let Some(index) = applied else {
             return Ok(false);
         };
+
         // Callers read the members from the status.
         let mut status = self.inner.status.clone();
         let is_shown = |status: &ConsensusStatus| status.applied >= index || status.fatal.is_some();
@@ -51,16 +53,17 @@ impl Handle {
     /// Transfers the leadership to `to`, or to any other voter. Returns the new leader.
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, LeaderTransferError> {
         let (reply, answer) = oneshot::channel();
-        let queued = self.queue(Input::TransferLeadership(to, reply), Priority::High);
-        queued.map_err(|_| LeaderTransferError::NotLeader)?;
+        self.queue(Input::TransferLeadership(to, reply), Priority::High)
+            .map_err(|_| LeaderTransferError::NotLeader)?;
         answer.await.map_err(|_| LeaderTransferError::NotLeader)??;
-        let own = self.id();
-        if to == Some(own) {
-            return Ok(own);
+
+        let own_id = self.id();
+        if to == Some(own_id) {
+            return Ok(own_id);
         }
         let mut status = self.inner.status.clone();
         let taken = status.wait_for(|status| {
-            let leader = status.leader().filter(|leader| *leader != own);
+            let leader = status.leader().filter(|leader| *leader != own_id);
             leader.is_some_and(|leader| to.is_none_or(|to| to == leader))
         });
         // The guard must not outlive this statement: it cannot cross an await.

@@ -8,8 +8,6 @@
 //! answers, and the unknown sender counts. Otherwise the replica could never return, and a cluster
 //! that needs its vote would have no leader.
 
-use std::future::ready;
-
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -45,6 +43,7 @@ impl Handle {
                 could_change_without(self.id(), &status.members.roles),
             )
         };
+
         let is_configured = || !was_member && self.inner.peers.is_configured(id);
         if *named != Some(sender)
             && !is_configured()
@@ -61,19 +60,19 @@ impl Handle {
     async fn is_named_by_member(&self, id: u64) -> Option<bool> {
         let peers = &self.inner.peers;
         let members = peers.ids().into_iter().filter(|member| *member != id);
-        let answers: FuturesUnordered<_> = members.map(|member| peers.identify(member)).collect();
-        let mut answers = answers.filter_map(|answer| {
-            let answer = answer
-                .ok()
-                .filter(|answer| answer.cluster_id == self.cluster_id());
-            ready(answer.map(|answer| answer.voters.iter().any(|voter| voter.replica_id == id)))
-        });
+        let mut answers: FuturesUnordered<_> =
+            members.map(|member| peers.identify(member)).collect();
+
         let mut is_named = None;
-        while let Some(names) = answers.next().await {
-            is_named = Some(names);
-            if names {
-                break;
+        while let Some(answer) = answers.next().await {
+            let Ok(answer) = answer else { continue };
+            if answer.cluster_id != self.cluster_id() {
+                continue;
             }
+            if answer.voters.iter().any(|voter| voter.replica_id == id) {
+                return Some(true);
+            }
+            is_named = Some(false);
         }
         is_named
     }

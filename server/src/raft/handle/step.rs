@@ -12,7 +12,7 @@ use super::super::error::DeliverError;
 use super::super::message::{self, MessageError};
 use super::{Handle, RETRY_PAUSE};
 use crate::raft::membership::Member;
-use crate::raft::node::{is_for_all, read_message};
+use crate::raft::node::{counts_from_any_sender, read_message};
 use crate::raft::request::Input;
 use crate::raft::storage::records::Identity;
 use crate::raft::transport::AnswerTo;
@@ -51,6 +51,7 @@ impl Handle {
             disk_id: request.to_disk,
         };
         self.check_receiver(to)?;
+
         let from = request.from_replica;
         let messages = request
             .messages
@@ -58,14 +59,16 @@ impl Handle {
             .map(|message| self.check_address(from, message::decode(message)?))
             .collect::<Result<Vec<_>, _>>()?;
         let count = messages.len() as u64;
+
         // A leader knows all members. Other replicas answer every sender of the current term, even
         // if they know its id with another disk.
         let (term, leads) = {
             let status = self.inner.status.borrow();
             (status.term, status.is_leader())
         };
-        let is_new = (messages.iter())
-            .any(|message| is_for_all(message.get_msg_type()) && message.term >= term);
+        let is_new = messages
+            .iter()
+            .any(|message| counts_from_any_sender(message.get_msg_type()) && message.term >= term);
         let contact = Member {
             address: request.from_address,
             disk_id: request.from_disk,
@@ -76,6 +79,7 @@ impl Handle {
             AnswerTo::KnownDisk
         };
         self.inner.peers.learn_address(from, contact, answer);
+
         let input = Input::Step {
             from_disk: request.from_disk,
             messages,
@@ -96,11 +100,13 @@ impl Handle {
     pub async fn install(&self, from_disk: u64, message: Message) -> Result<(), DeliverError> {
         message::check(&message)?;
         let message = self.check_address(message.from, message)?;
+
         let decoded = spawn_blocking(move || {
             let state = read_message(&message)?;
             Ok::<_, MessageError>((message, state))
         });
         let (message, state) = decoded.await.map_err(|_| self.not_delivered())??;
+
         let mut input = Input::Install {
             from_disk,
             message: Box::new(message),

@@ -11,14 +11,14 @@ impl Replica {
         if self.round.is_some() || !has_work {
             return None;
         }
+
         let mut ready = self.node.ready();
         if let Some(hard_state) = ready.hs() {
             self.hard_state = *hard_state;
         }
         let entries = ready.take_entries();
-        let snapshot = Some(ready.snapshot())
-            .filter(|snapshot| !snapshot.is_empty())
-            .cloned();
+        let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
+
         let commits_member_change =
             self.owes_commit || self.commits_member_change(ready.committed_entries());
         let save = (ready.must_sync() || commits_member_change).then(|| Save {
@@ -30,16 +30,19 @@ impl Replica {
             self.saved_commit = self.hard_state.commit;
             self.owes_commit = false;
         }
+
         let mut messages = ready.take_messages();
         let mut messages_after_save = ready.take_persisted_messages();
         self.describe_log(&mut messages);
         self.describe_log(&mut messages_after_save);
         if commits_member_change {
+            // No replica may learn of the change before its commit index is on this disk.
             let first = mem::take(&mut self.messages_awaiting_commit)
                 .into_iter()
                 .chain(messages.drain(..));
             messages_after_save.splice(0..0, first);
         }
+
         let batch = Batch {
             messages,
             save,
@@ -60,7 +63,8 @@ impl Replica {
         let not_saved = self.saved_commit + 1..=self.hard_state.commit;
         let leads = self.node.raft.state == StateRole::Leader;
         let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
-        leads && not_saved.contains(&self.node.raft.pending_conf_index)
+        let commits_pending = leads && not_saved.contains(&self.node.raft.pending_conf_index);
+        commits_pending
             || committed
                 .iter()
                 .any(|entry| is_change(entry) && not_saved.contains(&entry.index))
@@ -76,6 +80,7 @@ impl Replica {
         let Some(mut round) = self.round.take() else {
             return Ok(effects);
         };
+
         let mut applied = None;
         if let Some(snapshot) = round.snapshot {
             applied = Some(snapshot.get_metadata().index);
@@ -84,21 +89,26 @@ impl Replica {
             effects.members_changed = true;
         }
         self.received = None;
+
         self.log_bytes_since_snapshot += round.entries.iter().map(size_of).sum::<u64>();
         self.node.mut_store().append(round.entries);
+
         let mut committed = round.ready.take_committed_entries();
         let reads = round.ready.take_read_states();
         let mut light = self.node.advance_append(round.ready);
         if let Some(commit) = light.commit_index() {
             self.hard_state.commit = commit;
         }
+
         effects.messages = light.take_messages();
         self.describe_log(&mut effects.messages);
         committed.append(&mut light.take_committed_entries());
         if self.commits_member_change(&committed) {
+            // The messages wait for the next batch, which writes the commit index.
             self.owes_commit = true;
             self.messages_awaiting_commit.append(&mut effects.messages);
         }
+
         for entry in committed {
             applied = Some(entry.index);
             self.log_hashes.push(&entry);
@@ -107,10 +117,12 @@ impl Replica {
         if let Some(applied) = applied {
             self.node.advance_apply_to(applied);
         }
+
         if self.is_removed() {
             self.step_down(&mut effects);
         }
         self.confirm_change(&mut effects);
+
         effects.reads = reads
             .into_iter()
             .filter_map(|read| {
@@ -118,6 +130,7 @@ impl Replica {
                 Some((id, read.index))
             })
             .collect();
+
         let role_state = RoleState {
             leads_up_to_date: self.leads_up_to_date(),
             ..role_state(&self.node)
@@ -135,6 +148,7 @@ impl Replica {
             self.registry.skip(at);
             return self.apply_change(&entry, effects);
         }
+
         let command = command_of(&entry).map_err(|source| FatalError::UnreadableEntry {
             index: entry.index,
             source,
@@ -144,6 +158,7 @@ impl Replica {
             self.registry.skip(at);
             return Ok(());
         };
+
         let applied = self.registry.apply(at, &command);
         effects.events.extend(applied.events);
         if let Some(id) = ProposalId::from_bytes(&entry.context) {

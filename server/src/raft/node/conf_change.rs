@@ -81,6 +81,7 @@ impl Replica {
         if self.is_changing() {
             return Err(ChangeError::InProgress);
         }
+
         let identity = Identity::parse(&record.identity).unwrap_or_default();
         self.registry.check_identity(&identity)?;
         let checked = match change {
@@ -95,6 +96,7 @@ impl Replica {
         let Some((steps, added)) = checked else {
             return Ok(ChangeProposal::Unchanged);
         };
+
         let logged = Logged::new(&steps, added, Some(record));
         let mut entry = Entry {
             data: logged.to_bytes(),
@@ -107,6 +109,7 @@ impl Replica {
         message.from = self.id();
         message.set_entries(vec![entry]);
         self.node.step(message).map_err(|_| ChangeError::Full)?;
+
         // If another change is pending, Raft appends an empty entry instead.
         if self.node.raft.pending_conf_index == self.last_index() {
             Ok(ChangeProposal::Appended)
@@ -122,6 +125,7 @@ impl Replica {
         if self.role() != Role::Leader {
             return Err(LeaderTransferError::NotLeader);
         }
+
         let successor = match to {
             Some(id) if !self.roles().voters.contains(&id) => {
                 return Err(LeaderTransferError::NotAVoter { id });
@@ -165,6 +169,7 @@ impl Replica {
         if members.was_removed(member.disk_id) {
             return Err(ChangeError::DiskRemoved { id });
         }
+
         for (other, known) in members.iter() {
             if known.disk_id == member.disk_id {
                 return Err(ChangeError::DiskTaken { id, other });
@@ -174,6 +179,7 @@ impl Replica {
                 return Err(ChangeError::AddressTaken { id, address, other });
             }
         }
+
         if members.len() >= MEMBERS_MAX {
             return Err(ChangeError::TooMany {
                 what: "members",
@@ -196,6 +202,7 @@ impl Replica {
                 Ok(None)
             };
         }
+
         if let Some(replaced) = replacing {
             if self.membership().get(replaced).is_none() {
                 return Err(ChangeError::NotAMember { id: replaced });
@@ -207,6 +214,7 @@ impl Replica {
                 return Err(ChangeError::NotAVoter { id: replaced });
             }
         }
+
         let behind = self.lag_of(id);
         if behind > PROMOTE_LAG_MAX {
             return Err(ChangeError::Behind { id, behind });
@@ -214,10 +222,12 @@ impl Replica {
         if !self.peer_activity.is_reachable(id) {
             return Err(ChangeError::NoAnswer { id });
         }
+
         voters.retain(|voter| Some(*voter) != replacing);
         voters.push(id);
         check_voters(voters.len())?;
         self.check_quorum(&voters)?;
+
         let mut steps = vec![(ConfChangeType::AddNode, id)];
         steps.extend(replacing.map(|replaced| (ConfChangeType::RemoveNode, replaced)));
         Ok(Some((steps, [].into())))
@@ -231,6 +241,7 @@ impl Replica {
                 Err(ChangeError::NotAMember { id })
             };
         }
+
         let mut voters = self.roles().voters.clone();
         if voters == [id] {
             return Err(ChangeError::LastVoter { id });
@@ -238,6 +249,7 @@ impl Replica {
         if id == self.id() {
             return Err(ChangeError::Leads { id });
         }
+
         if voters.contains(&id) && !force {
             voters.retain(|voter| *voter != id);
             self.check_quorum(&voters)?;
@@ -248,12 +260,13 @@ impl Replica {
 
     /// Checks that enough of `voters` are reachable to form a quorum.
     fn check_quorum(&self, voters: &[u64]) -> Result<(), ChangeError> {
-        let own = self.id();
+        let own_id = self.id();
         let unreachable: Vec<u64> = voters
             .iter()
             .copied()
-            .filter(|id| *id != own && !self.peer_activity.is_reachable(*id))
+            .filter(|id| *id != own_id && !self.peer_activity.is_reachable(*id))
             .collect();
+
         let needed = voters.len() / 2 + 1;
         let reachable = voters.len() - unreachable.len();
         if reachable >= needed {
@@ -278,32 +291,36 @@ impl Replica {
             let reason = "it has the older form, which was never written".to_owned();
             return Err(FatalError::MembershipChange { index, reason });
         }
+
         let logged = Logged::from_bytes(&entry.data)
             .map_err(|source| FatalError::UnreadableEntry { index, source })?;
-        let misfit = |reason: String| FatalError::MembershipChange { index, reason };
+        let impossible = |reason: String| FatalError::MembershipChange { index, reason };
         let roles = self
             .node
             .apply_conf_change(&logged.conf)
-            .map_err(|error| misfit(error.to_string()))?;
+            .map_err(|error| impossible(error.to_string()))?;
+
         let mut membership = self.membership().clone();
         membership.apply(index, logged.added, &roles);
         if let Some(flaw) = membership.flaw(&roles) {
-            return Err(misfit(flaw));
+            return Err(impossible(flaw));
         }
         self.set_membership(membership);
         effects.members_changed = true;
+
         let change =
             change_of(entry).map_err(|source| FatalError::UnreadableEntry { index, source })?;
         if let Some(change) = change {
             let change = self.registry.record(change);
             effects.events.push(Event::ClusterChanged(change));
         }
+
         if self.role() == Role::Leader {
             let mark = ProposalId::from_bytes(&entry.context);
             let unconfirmed_change = self.unconfirmed_change.get_or_insert_default();
-            unconfirmed_change
-                .marks
-                .extend(mark.map(|mark| (mark, index)));
+            if let Some(mark) = mark {
+                unconfirmed_change.marks.push((mark, index));
+            }
             unconfirmed_change.confirmed_by = None;
         }
         Ok(())
@@ -345,13 +362,15 @@ impl Replica {
         if self.role() != Role::Leader {
             return;
         }
+
         let resignation = self.resignation();
-        let said = if self.owes_commit {
+        let outgoing = if self.owes_commit {
             &mut self.messages_awaiting_commit
         } else {
             &mut effects.messages
         };
-        said.extend(resignation);
+        outgoing.extend(resignation);
+
         let term = self.term();
         self.node.raft.become_follower(term, 0);
     }

@@ -93,6 +93,7 @@ impl Divergence {
             active_ticks: 1,
             silent_ticks: 0,
         });
+
         ignored.difference = difference;
         ignored.active_ticks += usize::from(ignored.silent_ticks > 0);
         ignored.silent_ticks = 0;
@@ -142,15 +143,18 @@ impl Replica {
     /// When this replica must stop.
     pub(super) fn compare_logs(&mut self, message: &Message) -> Result<bool, FatalError> {
         // A leader of an earlier term may lack committed entries. Raft refuses its messages.
-        let Some(log) = message.leader_log.filter(|_| message.term >= self.term()) else {
-            return Ok(true);
+        let log = match message.leader_log {
+            Some(log) if message.term >= self.term() => log,
+            _ => return Ok(true),
         };
+
         let leadership = (message.from, message.term);
         let Some(difference) = self.difference(message, log) else {
             self.divergence.accept(leadership);
             self.own_progress.leader_index = log.last_index;
             return Ok(true);
         };
+
         let reported = self.contradicted_by();
         if self.divergence.ignore(leadership, difference) {
             return Err(FatalError::Diverged {
@@ -159,6 +163,7 @@ impl Replica {
                 leader: message.from,
             });
         }
+
         if let Some(leader) = self.contradicted_by()
             && reported != Some(leader)
         {
@@ -177,7 +182,10 @@ impl Replica {
         // The term is known for some entries whose hash is not.
         let follows_other_term = message.get_msg_type() == MessageType::MsgAppend
             && message.index <= self.applied()
-            && (self.node.store().term_at(message.index))
+            && self
+                .node
+                .store()
+                .term_at(message.index)
                 .is_some_and(|term| term != message.log_term);
         if hashes.is_some_and(|(theirs, own)| theirs != own)
             || follows_other_term
@@ -185,6 +193,7 @@ impl Replica {
         {
             return Some(Difference::OtherEntries);
         }
+
         // After the first accepted message, a short log only means that the message was overtaken.
         let is_new = self.divergence.accepted != Some(leadership);
         (is_new && log.last_index < self.commit()).then_some(Difference::ShortLog)

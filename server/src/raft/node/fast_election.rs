@@ -33,22 +33,24 @@ impl Replica {
         if !follows {
             return;
         }
+
         let term = self.term();
-        // Keeps the vote of this term.
+        // This keeps the vote of the current term.
         self.node.raft.become_follower(term, INVALID_ID);
         tracing::info!(leader = peer, term, "the leader's process has ended");
-        let voters = self.roles().voters.iter().filter(|id| **id != peer);
-        let rank = voters.clone().filter(|id| **id < self.id()).count() as u32;
-        let voters = voters.count() as u32;
+
         if !self.node.raft.promotable() {
             return;
         }
-        let ticks = 0;
+
+        let remaining = self.roles().voters.iter().filter(|id| **id != peer);
+        let rank = remaining.clone().filter(|id| **id < self.id()).count() as u32;
+        let voters = remaining.count() as u32;
         self.fast_election = Some(FastElection {
             term,
             voters,
             rank,
-            ticks,
+            ticks: 0,
         });
         self.campaign_in_turn();
     }
@@ -65,6 +67,7 @@ impl Replica {
         let Some(fast_election) = &self.fast_election else {
             return;
         };
+
         let raft = &self.node.raft;
         let is_over = fast_election.ticks >= TURNS * fast_election.voters;
         let waits = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);

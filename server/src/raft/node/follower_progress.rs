@@ -29,8 +29,11 @@ impl Replica {
     /// this replica leads.
     pub fn stuck_followers(&self) -> Vec<u64> {
         let FollowerProgress { ticks_max, behind } = &self.follower_progress;
-        let stuck = behind.iter().filter(|(_, (_, ticks))| ticks >= ticks_max);
-        stuck.map(|(id, _)| *id).collect()
+        behind
+            .iter()
+            .filter(|(_, (_, ticks))| ticks >= ticks_max)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     pub(super) fn tick_follower_progress(&mut self) {
@@ -38,6 +41,7 @@ impl Replica {
         if self.role() != Role::Leader {
             return;
         }
+
         let commit = self.commit();
         for (id, progress) in self.node.raft.prs().iter() {
             if progress.matched >= commit || *id == self.node.raft.id {

@@ -6,7 +6,7 @@ use super::*;
 pub(super) struct OwnProgress {
     /// The last index of the leader, by its last message.
     pub(super) leader_index: u64,
-    /// The own last index at the last tick.
+    /// The last index of this replica at the last tick.
     index: u64,
     /// The ticks for which `index` has been below `leader_index` without a change.
     ticks: usize,
@@ -20,7 +20,9 @@ impl Replica {
     }
 
     pub(super) fn tick_own_progress(&mut self) {
-        let (index, follows) = (self.last_index(), self.role() == Role::Follower);
+        let index = self.last_index();
+        let follows = self.role() == Role::Follower;
+
         let progress = &mut self.own_progress;
         let waits = follows && index == progress.index && index < progress.leader_index;
         progress.ticks = if waits { progress.ticks + 1 } else { 0 };

@@ -16,17 +16,21 @@ const LOG_PARTS: u64 = 4;
 impl Replica {
     /// The content of a snapshot to encode, if one is due.
     pub fn due_snapshot(&self) -> Option<SnapshotJob> {
-        let since = self.applied().saturating_sub(self.snapshot_index());
-        let last = self.snapshot_bytes();
+        let new_entries = self.applied().saturating_sub(self.snapshot_index());
+        let last_bytes = self.snapshot_bytes();
         let is_worth_it =
-            last < SMALL_BYTES_MAX || self.log_bytes_since_snapshot >= last / LOG_PARTS;
-        let is_due = since >= self.snapshot_every && is_worth_it && !self.sends_snapshot()
+            last_bytes < SMALL_BYTES_MAX || self.log_bytes_since_snapshot >= last_bytes / LOG_PARTS;
+        let is_regular =
+            new_entries >= self.snapshot_every && is_worth_it && !self.sends_snapshot();
+        let is_due = is_regular
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
             || self.node.store().is_newer_wanted();
+
         // The log of a removed replica must stay complete until it stops.
-        if !is_due || since == 0 || self.round.is_some() || self.is_removed() {
+        if !is_due || new_entries == 0 || self.round.is_some() || self.is_removed() {
             return None;
         }
+
         Some(SnapshotJob {
             members: Arc::clone(&self.members),
             registry: self.registry.clone(),
@@ -53,6 +57,7 @@ impl Replica {
         if index <= self.snapshot_index() {
             return Ok(None);
         }
+
         let base = self
             .node
             .store()
@@ -104,6 +109,7 @@ impl Replica {
                 reason: error.to_string(),
             })?,
         };
+
         self.registry = state.registry;
         self.log_hashes = LogHashes::after(snapshot.get_metadata());
         self.log_bytes_since_snapshot = 0;
@@ -128,6 +134,7 @@ pub(super) fn read_snapshot(snapshot: &Snapshot) -> Result<State, EntryError> {
     if metadata.index == 0 {
         return Ok(State::default());
     }
+
     let state = decode_state(&snapshot.data)?;
     let roles = metadata.get_conf_state();
     let flaw = conf_state_flaw(roles).map(str::to_owned);

@@ -18,6 +18,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if self.halted.is_some() {
             return Ok(());
         }
+
         loop {
             while let Some(batch) = self.replica.next_batch() {
                 self.send(batch.messages);
@@ -26,10 +27,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 {
                     return self.store_failed(&error);
                 }
+
                 self.send(batch.messages_after_save);
                 let effects = self.replica.saved()?;
                 self.apply_effects(effects);
             }
+
             if !self.request_reads() {
                 return Ok(());
             }
@@ -43,6 +46,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let can_read = self.replica.can_read();
         let became_able = can_read && !self.could_read;
         self.could_read = can_read;
+
         let mut reads = Vec::new();
         if can_read && (!self.caught_up || self.was_stalled) {
             reads.extend(self.reads.add_own());
@@ -50,6 +54,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if became_able {
             reads = self.reads.unanswered();
         }
+
         for read in &reads {
             self.request_read(*read);
         }
@@ -61,6 +66,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             // The snapshot removes the file of the one before.
             self.snapshots.abandon();
         }
+
         let end = LogEnd::after(&save).unwrap_or(self.durable_end);
         // A write that fails may still have replaced the end of the log.
         self.durable_end = self.durable_end.min(end);
@@ -69,6 +75,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             entries: &save.entries,
             hard_state: &save.hard_state,
         })?;
+
         self.durable_hard_state = save.hard_state;
         self.durable_end = end;
         Ok(())
@@ -76,6 +83,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn apply_effects(&mut self, effects: Effects) {
         self.send(effects.messages);
+
         if self.is_behind {
             self.catch_up();
         } else {
@@ -88,28 +96,21 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 listener.applied(self.replica.registry(), &effects.events);
             }
         }
+
         if effects.members_changed {
-            self.parts.transport.follow(self.replica.membership());
-            let members = self.replica.members();
-            tracing::info!(
-                voters = ?members.roles.voters,
-                learners = ?members.roles.learners,
-                "members changed"
-            );
-            if self.replica.is_removed() {
-                tracing::warn!(
-                    "this replica was removed; it stops when a majority of the others know that"
-                );
-            }
+            self.follow_new_members();
         }
+
         for (mark, index) in effects.changed {
             self.proposals.complete_change(mark, index);
         }
-        let decided = effects.decided.into_iter();
-        let completions = decided
+        let completions = effects
+            .decided
+            .into_iter()
             .filter_map(|decision| self.proposals.complete(decision))
             .collect();
         self.parts.transport.complete(completions);
+
         if effects.restored {
             self.proposals.fail(
                 "the leader sent a snapshot, which does not contain the result of the change",
@@ -117,18 +118,45 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
         let term = self.replica.registry().applied().term;
         self.proposals.refuse_outdated(term);
+
         for (read, index) in effects.reads {
             self.reads.set_index(read, index);
         }
+        self.complete_reads();
+
+        if effects.role_changed {
+            self.report_role();
+        }
+    }
+
+    fn follow_new_members(&mut self) {
+        self.parts.transport.follow(self.replica.membership());
+
+        let members = self.replica.members();
+        tracing::info!(
+            voters = ?members.roles.voters,
+            learners = ?members.roles.learners,
+            "members changed"
+        );
+        if self.replica.is_removed() {
+            tracing::warn!(
+                "this replica was removed; it stops when a majority of the others know that"
+            );
+        }
+    }
+
+    /// Answers the reads whose index is applied. The replica's own read shows that it has caught
+    /// up.
+    fn complete_reads(&mut self) {
         let own_read_done = self.reads.complete(self.replica.applied());
-        self.was_stalled &= !own_read_done;
+        if own_read_done {
+            self.was_stalled = false;
+        }
+
         let catches_up = own_read_done || self.replica.leads_up_to_date();
         if catches_up && !self.caught_up {
             self.caught_up = true;
             tracing::info!(applied = self.replica.applied(), "caught up");
-        }
-        if effects.role_changed {
-            self.report_role();
         }
     }
 
@@ -143,10 +171,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.proposals
                 .fail_changes("this replica lost the leadership before the change was committed");
         }
+
         // A change of the leader is logged at the info level, the other steps of an election at the
         // debug level.
         if status.leader_id != self.leader_id {
-            let (term, leader) = (status.term, status.leader_id);
+            let term = status.term;
+            let leader = status.leader_id;
             tracing::info!(term, leader, role = ?status.role, "leader changed");
         } else {
             tracing::debug!(term = status.term, role = ?status.role, "role changed");

@@ -62,6 +62,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             Some((message, file)) => SnapshotWork::Read(Box::new(message), file),
             None => SnapshotWork::Write(self.replica.due_snapshot()?),
         };
+
         self.snapshots.tasks += 1;
         self.snapshots.running = Some(self.snapshots.tasks);
         Some(SnapshotTask {
@@ -106,12 +107,14 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let Some(compaction) = self.replica.compaction(metadata, file.length)? else {
             return Ok(());
         };
+
         let Compaction {
             base, hard_state, ..
         } = compaction;
         if let Err(error) = self.parts.store.compact(file, base, &hard_state) {
             return self.store_failed(&error);
         }
+
         self.replica.compacted(compaction);
         tracing::info!(
             index = self.replica.snapshot_index(),

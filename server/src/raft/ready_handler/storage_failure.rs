@@ -46,7 +46,7 @@ pub(super) struct LogEnd {
 
 impl LogEnd {
     /// The end of a log that was read from disk.
-    pub(super) fn of(restored: &Saved) -> Self {
+    pub(super) fn from_saved(restored: &Saved) -> Self {
         let base = &restored.base;
         let last = restored.entries.last();
         let (term, index) = last.map_or((base.term, base.index), |entry| (entry.term, entry.index));
@@ -86,11 +86,11 @@ impl From<StorageError> for ReopenError {
 impl StorageFailure {
     /// Notes the current leader. Nothing else in a message is useful without a disk.
     fn note_leader(&mut self, message: &Message) {
-        let is_leaders = matches!(
+        let is_from_leader = matches!(
             message.get_msg_type(),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
-        if is_leaders && message.term >= self.term {
+        if is_from_leader && message.term >= self.term {
             self.term = message.term;
             self.leader_id = message.from;
             self.ticks_without_leader = 0;
@@ -105,16 +105,19 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if !error.is_transient() {
             return Err(FatalError::Storage(error.to_string()));
         }
+
         // The successor need not wait for an election timeout.
         if let Some(resignation) = self.replica.resignation() {
             self.parts.transport.send(resignation);
         }
+
         let reason = self.describe_failure(error);
         tracing::error!(reason, "this replica takes no part in Raft");
         self.proposals.fail(&reason);
         self.proposals.fail_changes(&reason);
         self.reads.fail(&reason);
         self.snapshots.abandon();
+
         self.halted = Some(StorageFailure {
             reason,
             leader_id: 0,
@@ -141,11 +144,14 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let Some(halt) = &mut self.halted else {
             return Ok(());
         };
+
         // The caller may have given up.
         match input {
-            Input::Step { messages, .. } => messages
-                .iter()
-                .for_each(|message| halt.note_leader(message)),
+            Input::Step { messages, .. } => {
+                for message in &messages {
+                    halt.note_leader(message);
+                }
+            }
             Input::Install { message, .. } => halt.note_leader(&message),
             // The result would not be applied here.
             Input::Propose(proposals) | Input::ProposeFirst(proposals) => {
@@ -185,16 +191,19 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let Some(halt) = &mut self.halted else {
             return Ok(());
         };
+
         halt.ticks_without_leader += 1;
         if halt.ticks_without_leader > forget_after {
             halt.leader_id = 0;
         }
+
         halt.ticks_to_wait = halt.ticks_to_wait.saturating_sub(1);
         if halt.ticks_to_wait > 0 {
             return Ok(());
         }
         halt.ticks_to_wait = halt.next_wait;
         halt.next_wait = (halt.next_wait * 2).min(REOPEN_MAX_TICKS);
+
         match self.reopen() {
             Ok(replica) => {
                 self.resume(replica);
@@ -220,24 +229,30 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if let Some(Err(error)) = saved.as_ref().map(message::check_entries) {
             return Err(ReopenError::Fatal(FatalError::Raft(error.to_string())));
         }
-        let found = saved.filter(|found| self.holds_what_was_durable(found));
-        let found = found.ok_or(ReopenError::Fatal(FatalError::Forgotten {
-            term: self.durable_hard_state.term,
-            index: self.durable_end.index,
-        }))?;
+
+        let found = match saved {
+            Some(found) if self.holds_what_was_durable(&found) => found,
+            _ => {
+                return Err(ReopenError::Fatal(FatalError::Forgotten {
+                    term: self.durable_hard_state.term,
+                    index: self.durable_end.index,
+                }));
+            }
+        };
+
         self.durable_hard_state = found.hard_state;
-        self.durable_end = LogEnd::of(&found);
+        self.durable_end = LogEnd::from_saved(&found);
         Replica::new(&self.config, found).map_err(ReopenError::Fatal)
     }
 
-    /// Whether the disk still has the given vote, and every entry that was acknowledged to a
-    /// leader, applied or not.
+    /// Whether the disk still has the vote that this replica gave, and every entry that it
+    /// acknowledged to a leader, applied or not.
     fn holds_what_was_durable(&self, found: &Saved) -> bool {
         let HardState { term, vote, .. } = self.durable_hard_state;
         let hard_state = &found.hard_state;
         let has_term = hard_state.term > term
             || (hard_state.term == term && (vote == 0 || hard_state.vote == vote));
-        has_term && LogEnd::of(found) >= self.durable_end
+        has_term && LogEnd::from_saved(found) >= self.durable_end
     }
 
     fn resume(&mut self, replica: Replica) {
@@ -246,6 +261,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.halted = None;
         self.could_read = false;
         self.parts.transport.follow(self.replica.membership());
+
         tracing::info!("the disk works again; this replica continues");
         self.campaign_alone();
         self.catch_up();

@@ -116,7 +116,7 @@ fn engine_on(disk: &Disk, id: u64, count: u64) -> TestEngine {
 }
 
 fn engine_with(disk: &Disk, id: u64, count: u64, snapshot_every: u64) -> TestEngine {
-    let identity = Identity::of_new(id, 10 + id);
+    let identity = Identity::without_cluster(id, 10 + id);
     let (path, segment_bytes) = (Path::new("memory"), 16 << 10);
     let opened = Storage::open_on(path, disk.attach(), segment_bytes, identity);
     let mut storage = opened.expect("opens");

@@ -42,6 +42,7 @@ impl DiskUsageMeter {
         let Ok(guard) = Arc::clone(&self.in_use).try_lock_owned() else {
             return DiskUsage::default();
         };
+
         let directory = self.directory.clone();
         let measured = spawn_blocking(move || {
             let _guard = guard;
@@ -50,16 +51,19 @@ impl DiskUsageMeter {
                 free_bytes: free_bytes(&directory),
             }
         });
-        let measured = timeout(MEASURE_TIMEOUT, measured).await;
-        measured.ok().and_then(Result::ok).unwrap_or_default()
+        match timeout(MEASURE_TIMEOUT, measured).await {
+            Ok(Ok(usage)) => usage,
+            Ok(Err(_)) | Err(_) => DiskUsage::default(),
+        }
     }
 }
 
 fn data_bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     // A file may be removed meanwhile.
-    let lengths = entries.filter_map(|entry| Some(entry.metadata().ok()?.len()));
-    lengths.sum()
+    entries
+        .filter_map(|entry| Some(entry.metadata().ok()?.len()))
+        .sum()
 }
 
 #[cfg(unix)]

@@ -96,6 +96,7 @@ impl Files for DataDir {
             directory.try_lock()?
         }
         *held = Some(directory);
+
         for name in self.list()? {
             if !is_segment_or_snapshot(&name) {
                 continue;

@@ -23,6 +23,7 @@ pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+
     let mut file = create_file(&unfinished)?;
     file.write_all(content)?;
     file.sync_all()?;

@@ -28,7 +28,7 @@ pub struct Identity {
 
 impl Identity {
     /// The identity of a new directory, without a cluster. `random` becomes its disk id.
-    pub fn of_new(replica_id: u64, random: u64) -> Self {
+    pub fn without_cluster(replica_id: u64, random: u64) -> Self {
         Self {
             replica_id,
             disk_id: random.max(1),
@@ -101,7 +101,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    pub(super) fn of_new(identity: Identity) -> Self {
+    pub(super) fn new(identity: Identity) -> Self {
         Self {
             format: FORMAT,
             identity,

@@ -35,6 +35,7 @@ pub fn read_stopped(directory: &Path) -> Result<(Identity, Option<Saved>), Stora
     if !directory.is_dir() {
         return Err(missing());
     }
+
     let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
     files.lock().map_err(StorageError::io("open", directory))?;
     let found = load(directory, &files)?;
@@ -67,7 +68,7 @@ pub fn check_complete(directory: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// As [`check_unused`], for a directory that is known to have no log.
+/// As [`check_complete`], for a directory that is known to have no log.
 pub(super) fn check_unused(path: &Path, files: &dyn Files) -> Result<(), StorageError> {
     let names = files.list().map_err(StorageError::io("read", path))?;
     // The very first segment may be incomplete.
@@ -92,6 +93,7 @@ pub(super) fn load(
     let Some(file) = &log.head.snapshot else {
         return Ok(Some((log.head.identity, None)));
     };
+
     let snapshots = SnapshotFiles {
         path: path.to_owned(),
         files: Arc::clone(files),
@@ -105,7 +107,8 @@ pub(super) fn load(
         base: log.head.base,
         entries: log.entries,
     };
-    match misfit(&saved) {
+
+    match contradiction(&saved) {
         None => Ok(Some((log.head.identity, Some(saved)))),
         Some(reason) => Err(StorageError::damaged(path, reason)),
     }
@@ -129,6 +132,13 @@ pub(super) struct Segment {
     pub(super) log_end: u64,
 }
 
+/// The decoded records of a segment.
+struct SegmentContents {
+    number: u64,
+    head: Head,
+    batches: Vec<Batch>,
+}
+
 /// The end of the newest segment.
 pub(super) struct Tail {
     pub(super) segment: Bytes,
@@ -145,19 +155,25 @@ impl Log {
         let Some(newest) = names.iter().filter_map(|name| segment_number(name)).max() else {
             return Ok(None);
         };
-        let (head, batches, tail) = read_segment(path, files, newest)?;
-        if batches.last().is_some_and(|last| last.is_end) {
+
+        let (contents, tail) = read_segment(path, files, newest)?;
+        if contents.batches.last().is_some_and(|last| last.is_end) {
             let next = path.join(segment_name(newest + 1));
             return Err(StorageError::damaged(&next, "it is missing"));
         }
-        let mut segments = vec![(newest, head.clone(), batches)];
-        while let Some((number, first, _)) = segments.last()
-            && first.log_end.index > head.base.index
+
+        // Read backwards until a segment begins at or before the base.
+        let head = contents.head.clone();
+        let mut segments = vec![contents];
+        while let Some(oldest) = segments.last()
+            && oldest.head.log_end.index > head.base.index
         {
-            let number = number.saturating_sub(1);
-            let (head, batches, _) = read_segment(path, files, number)?;
-            segments.push((number, head, batches));
+            let number = oldest.number.saturating_sub(1);
+            let (contents, _) = read_segment(path, files, number)?;
+            segments.push(contents);
         }
+
+        // Replay them forwards, from the last entry before the oldest one.
         let mut log = Self {
             head,
             segments: Vec::with_capacity(segments.len()),
@@ -166,13 +182,14 @@ impl Log {
         };
         log.head.log_end = segments
             .last()
-            .map(|segment| segment.1.log_end)
+            .map(|oldest| oldest.head.log_end)
             .unwrap_or_default();
-        for (number, head, batches) in segments.into_iter().rev() {
-            let replayed = log.replay(number, &head, batches);
-            let path = path.join(segment_name(number));
-            replayed.map_err(|reason| StorageError::damaged(&path, reason))?;
+        for segment in segments.into_iter().rev() {
+            let path = path.join(segment_name(segment.number));
+            log.replay(segment.number, &segment.head, segment.batches)
+                .map_err(|reason| StorageError::damaged(&path, reason))?;
         }
+
         let base = log.head.base.index;
         log.entries.retain(|entry| entry.index > base);
         Ok(Some(log))
@@ -186,11 +203,13 @@ impl Log {
                 head.log_end.index, head.log_end.term, log_end.index, log_end.term
             ));
         }
+
         self.segments.push(Segment {
             number,
             log_end: log_end.index,
         });
         self.head.hard_state = head.hard_state;
+
         for batch in batches {
             self.head.hard_state = batch.hard_state.unwrap_or(self.head.hard_state);
             let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) else {
@@ -200,6 +219,7 @@ impl Log {
                 let end = self.head.log_end.index;
                 return Err(format!("entry {} follows entry {end}", first.index));
             }
+
             self.head.log_end = LogPosition {
                 index: last.index,
                 term: last.term,
@@ -217,18 +237,20 @@ fn read_segment(
     path: &Path,
     files: &dyn Files,
     number: u64,
-) -> Result<(Head, Vec<Batch>, Tail), StorageError> {
+) -> Result<(SegmentContents, Tail), StorageError> {
     let name = segment_name(number);
     let path = path.join(&name);
     let segment = files.read(&name).map_err(StorageError::reading(&path))?;
     let segment = Bytes::from(segment);
-    let at = |offset, reason: &dyn ToString| {
+
+    let damaged_at = |offset, reason: &dyn ToString| {
         let reason = format!("at byte {offset}: {}", reason.to_string());
         StorageError::damaged(&path, reason)
     };
-    let first = torn_records::read(number, &segment, 0).map_err(|reason| at(0, &reason))?;
-    let (payload, mut end) = first.ok_or_else(|| at(0, &"its first record is missing"))?;
-    let head = Head::decode(payload).map_err(|error| at(0, &error))?;
+
+    let first = torn_records::read(number, &segment, 0).map_err(|reason| damaged_at(0, &reason))?;
+    let (payload, mut end) = first.ok_or_else(|| damaged_at(0, &"its first record is missing"))?;
+    let head = Head::decode(payload).map_err(|error| damaged_at(0, &error))?;
     if head.format != FORMAT {
         return Err(StorageError::Format {
             path,
@@ -244,25 +266,37 @@ fn read_segment(
         );
         return Err(StorageError::damaged(&path, reason));
     }
-    let (mut batches, mut last_record) = (Vec::new(), 0);
+
+    let mut batches = Vec::new();
+    let mut last_record = 0;
     while let Some((payload, next)) =
-        torn_records::read(number, &segment, end).map_err(|reason| at(end, &reason))?
+        torn_records::read(number, &segment, end).map_err(|reason| damaged_at(end, &reason))?
     {
-        batches.push(Batch::decode(payload).map_err(|error| at(end, &error))?);
-        (last_record, end) = (end, next);
+        batches.push(Batch::decode(payload).map_err(|error| damaged_at(end, &error))?);
+        last_record = end;
+        end = next;
     }
+
     let tail = Tail {
         segment,
         last_record,
         end,
     };
-    Ok((head, batches, tail))
+    Ok((
+        SegmentContents {
+            number,
+            head,
+            batches,
+        },
+        tail,
+    ))
 }
 
 /// Checks that valid records do not contradict each other. Raft would panic otherwise.
-fn misfit(saved: &Saved) -> Option<String> {
+fn contradiction(saved: &Saved) -> Option<String> {
     let metadata = saved.snapshot.metadata.clone().unwrap_or_default();
-    let (base, commit) = (saved.base, saved.hard_state.commit);
+    let base = saved.base;
+    let commit = saved.hard_state.commit;
     let last = saved.entries.last().map_or(base.index, |entry| entry.index);
     let at_snapshot = saved
         .entries
@@ -270,6 +304,7 @@ fn misfit(saved: &Saved) -> Option<String> {
         .find(|entry| entry.index == metadata.index);
     let term = at_snapshot.map_or(base.term, |entry| entry.term);
     let expected = base.index + saved.entries.len() as u64;
+
     if last != expected {
         Some(format!("the log ends at entry {last}, not {expected}"))
     } else if !(base.index..=last).contains(&metadata.index) || term != metadata.term {

@@ -43,6 +43,7 @@ pub fn salvage(directory: &Path) -> Option<Salvaged> {
     let newest = numbers().max()?;
     // The oldest segment may be missing, too. Then the head of the next one shows a gap.
     let older = (numbers().min()?..newest).rev().take(names.len());
+
     let mut segments = vec![read_records(files.as_ref(), newest)];
     let Some(Record::Head(head)) = segments[0].first() else {
         return None;
@@ -70,8 +71,10 @@ pub fn salvage(directory: &Path) -> Option<Salvaged> {
         }
         log.add(record);
     }
+
     let commit = hard_state.commit.max(head.hard_state.commit);
     hard_state.commit = commit.clamp(base.index, log.end().index);
+
     let path = directory.to_owned();
     let data = SnapshotFiles { path, files }.read(&file).ok()?;
     let metadata = Some(file.metadata);
@@ -123,8 +126,9 @@ impl Replay {
                 if self.is_complete {
                     let kept = self.entries.partition_point(|entry| entry.index < first);
                     self.entries.truncate(kept);
-                    let new = batch.entries.into_iter();
-                    (self.entries).extend(new.filter(|entry| entry.index > self.base.index));
+                    let base = self.base.index;
+                    self.entries
+                        .extend(batch.entries.into_iter().filter(|entry| entry.index > base));
                 }
             }
         }
@@ -136,6 +140,7 @@ fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
     let Ok(segment) = files.read(&segment_name(number)).map(Bytes::from) else {
         return vec![Record::Damage];
     };
+
     let mut records = Vec::new();
     let mut next = Some(0);
     while let Some(offset) = next {
@@ -155,6 +160,7 @@ fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
             }
         };
     }
+
     let is_cut = match records.first() {
         Some(Record::Head(head)) => head.segment_bytes != segment.len() as u64,
         Some(_) => false,

@@ -36,11 +36,13 @@ impl SnapshotFiles {
         parts: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<SnapshotFile, StorageError> {
         let name = snapshot_name(metadata.index);
-        let (mut length, mut checksum) = (0, Checksum::default());
+        let mut length = 0;
+        let mut checksum = Checksum::default();
         let parts = parts.into_iter().inspect(|part| {
             length += part.as_ref().len() as u64;
             checksum.update(part.as_ref());
         });
+
         let written = self.write_file(&name, parts);
         if written.is_err() {
             // The disk may be full, and the next snapshot has another name, so it would not replace
@@ -48,6 +50,7 @@ impl SnapshotFiles {
             let _ = self.files.remove(&unfinished(&name));
         }
         written.map_err(StorageError::io("write", &self.path.join(&name)))?;
+
         Ok(SnapshotFile {
             metadata,
             length,
@@ -58,7 +61,9 @@ impl SnapshotFiles {
     fn write_file(&self, name: &str, parts: impl Iterator<Item: AsRef<[u8]>>) -> io::Result<()> {
         let new = unfinished(name);
         let mut file = self.files.create(&new)?;
-        let (mut offset, mut piece) = (0, Vec::with_capacity(PIECE_BYTES));
+
+        let mut offset = 0;
+        let mut piece = Vec::with_capacity(PIECE_BYTES);
         for part in parts {
             for bytes in part.as_ref().chunks(PIECE_BYTES) {
                 if piece.len() + bytes.len() > PIECE_BYTES {
@@ -70,8 +75,10 @@ impl SnapshotFiles {
                 piece.extend_from_slice(bytes);
             }
         }
+
         file.write_at(offset, &piece)?;
         file.sync()?;
+
         self.files.rename(&new, name)?;
         self.files.sync()
     }
@@ -84,6 +91,7 @@ impl SnapshotFiles {
             .files
             .read(&name)
             .map_err(StorageError::reading(&path))?;
+
         if data.len() as u64 != file.length {
             let reason = format!("it has {} bytes of {}", data.len(), file.length);
             return Err(StorageError::damaged(&path, reason));

@@ -3,9 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
-
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, HardState, Snapshot};
@@ -83,6 +81,7 @@ impl Storage {
         let mut storage = Self::unopened(path, files, segment_bytes, identity);
         let opening = || StorageError::io("open", path);
         storage.files.lock().map_err(opening())?;
+
         match Log::read(path, storage.files.as_ref())? {
             Some(log) if log.head.identity.replica_id != identity.replica_id => {
                 return Err(StorageError::OtherReplica {
@@ -97,6 +96,7 @@ impl Storage {
                 storage.begin_segment(None)?;
             }
         }
+
         storage.remove_unfinished().map_err(opening())?;
         Ok(storage)
     }
@@ -111,7 +111,7 @@ impl Storage {
             path: path.to_owned(),
             files,
             segment_bytes,
-            head: Head::of_new(identity),
+            head: Head::new(identity),
             segments: Vec::new(),
             newest: None,
             record_bytes: 0,
@@ -133,9 +133,11 @@ impl Storage {
         files.lock().map_err(StorageError::io("open", directory))?;
         let mut storage = Self::unopened(directory, Arc::new(files), SEGMENT_BYTES, identity);
         storage.head.settle_ms = u64::try_from(settle.as_millis()).unwrap_or(u64::MAX);
-        let made = storage.found(identity.cluster_id, snapshot, hard_state);
-        // Checks that the disk returns what was written.
-        let made = made.and_then(|()| storage.load());
+
+        // The state is loaded to check that the disk returns what was written.
+        let made = storage
+            .found(identity.cluster_id, snapshot, hard_state)
+            .and_then(|()| storage.load());
         if made.is_err() {
             let names = storage.files.list().unwrap_or_default();
             for name in names.iter().filter(|name| is_segment_or_snapshot(name)) {
@@ -185,15 +187,20 @@ impl Storage {
     /// may try again.
     pub fn reopen(&mut self) -> Result<(), StorageError> {
         self.newest = None;
+
         let opening = || StorageError::io("open", &self.path);
-        let locked = self.files.lock().map_err(opening());
-        let read = locked.and_then(|()| Log::read(&self.path, self.files.as_ref()));
+        let read = self
+            .files
+            .lock()
+            .map_err(opening())
+            .and_then(|()| Log::read(&self.path, self.files.as_ref()));
         let Ok(Some(log)) = read else {
             // The disk may not be mounted yet.
             self.check_files()?;
             read?;
             return Err(opening()(io::Error::other("there is no log")));
         };
+
         if log.head.identity != self.head.identity {
             return Err(StorageError::Replaced {
                 path: self.path.clone(),
@@ -201,6 +208,7 @@ impl Storage {
                 expected: self.head.identity,
             });
         }
+
         self.check_files()?;
         self.resume(log)?;
         // A full disk may have room for a record in the old segment, but not for the next file.
@@ -219,6 +227,7 @@ impl Storage {
             // That proves nothing: the process may have too many files open.
             Err(_) => return Ok(()),
         };
+
         let segments = self
             .segments
             .iter()
@@ -238,11 +247,14 @@ impl Storage {
     fn resume(&mut self, log: Log) -> Result<(), StorageError> {
         let number = log.segments.last().map_or(0, |segment| segment.number);
         let name = segment_name(number);
+
         // The last record may be only in the system's cache, and parts of a torn record may follow
         // it.
-        let (begin, end) = (log.tail.last_record, log.tail.end);
+        let begin = log.tail.last_record;
+        let end = log.tail.end;
         let mut rest = log.tail.segment[begin..].to_vec();
         rest[end - begin..].fill(UNUSED);
+
         let open = || -> io::Result<_> {
             let mut file = self.files.open(&name)?;
             file.write_at(begin, &rest)?;
@@ -251,6 +263,7 @@ impl Storage {
             Ok(file)
         };
         let file = open().map_err(StorageError::io("write", &self.path.join(&name)))?;
+
         self.head = log.head;
         self.segments = log.segments;
         self.newest = Some(Newest { file, number, end });
@@ -295,6 +308,7 @@ impl Storage {
                 reason: format!("the log ends at {log_end}, the entries begin at {first}"),
             });
         }
+
         let record = Batch::record(round.hard_state, round.entries);
         self.record_bytes = record.len();
         if let Some(snapshot) = round.installed {
@@ -304,13 +318,16 @@ impl Storage {
                 term: file.metadata.term,
             };
             self.head.snapshot = Some(file);
-            (self.head.base, self.head.log_end) = (at, at);
+            self.head.base = at;
+            self.head.log_end = at;
         }
+
         if round.installed.is_none() && self.has_room() {
             self.append(record)?
         } else {
             self.begin_segment(Some(record))?
         }
+
         self.head.hard_state = *round.hard_state;
         if let Some(last) = round.entries.last() {
             self.head.log_end = LogPosition {
@@ -332,12 +349,16 @@ impl Storage {
     fn append(&mut self, record: Vec<u8>) -> Result<(), StorageError> {
         let mut newest = self.newest.take().ok_or_else(|| self.failed_before())?;
         let record = torn_records::seal(newest.number, newest.end, record);
+
         let began = Instant::now();
-        let written = newest.file.write_at(newest.end, &record);
-        let written = written.and_then(|()| newest.file.sync());
+        let written = newest
+            .file
+            .write_at(newest.end, &record)
+            .and_then(|()| newest.file.sync());
         self.sync_times.record(Instant::now(), began.elapsed());
         let path = || self.path.join(segment_name(newest.number));
         written.map_err(|error| StorageError::io("write", &path())(error))?;
+
         newest.end += record.len();
         self.newest = Some(newest);
         Ok(())
@@ -385,22 +406,25 @@ impl Storage {
         }
         // A new segment would hide that an old one is missing.
         self.check_files()?;
+
         let number = self.segments.last().map_or(1, |newest| newest.number + 1);
-        let begun = self.try_begin_segment(number, round);
-        begun.map_err(StorageError::io(
-            "write",
-            &self.path.join(segment_name(number)),
-        ))
+        self.try_begin_segment(number, round)
+            .map_err(StorageError::io(
+                "write",
+                &self.path.join(segment_name(number)),
+            ))
     }
 
     fn try_begin_segment(&mut self, number: u64, round: Option<Vec<u8>>) -> io::Result<()> {
         let before = self.newest.take();
+
         // Each of the three records may end in an almost empty sector.
         let needed = self.head.encoded_len() + self.record_bytes + 4 * SECTOR_BYTES;
         let length = needed
             .next_multiple_of(SECTOR_BYTES)
             .max(self.segment_bytes);
         self.head.segment_bytes = length as u64;
+
         let mut content = Vec::with_capacity(length);
         content.extend(torn_records::seal(number, 0, self.head.to_record()));
         if let Some(round) = round {
@@ -408,6 +432,7 @@ impl Storage {
         }
         let end = content.len();
         content.resize(length, UNUSED);
+
         let name = segment_name(number);
         let new = unfinished(&name);
         let mut file = self.files.create(&new)?;
@@ -415,11 +440,13 @@ impl Storage {
         file.sync()?;
         self.files.rename(&new, &name)?;
         self.files.sync()?;
+
         if let Some(mut before) = before {
-            // Not synced: only copies of the directory need it.
+            // This record is not synced, because only copies of the directory need it.
             let record = torn_records::seal(before.number, before.end, Batch::end_record());
             before.file.write_at(before.end, &record)?;
         }
+
         self.segments.push(Segment {
             number,
             log_end: self.head.log_end.index,
@@ -433,15 +460,16 @@ impl Storage {
     /// Removes segments without an entry after the log's base, and snapshots before the latest.
     fn remove_old(&mut self) -> io::Result<()> {
         let base = self.head.base.index;
-        let first = self
+        let first_needed = self
             .segments
             .iter()
             .rposition(|segment| segment.log_end <= base);
-        self.segments.drain(..first.unwrap_or_default());
-        let first = self.segments.first().map_or(0, |first| first.number);
+        self.segments.drain(..first_needed.unwrap_or_default());
+
+        let first_number = self.segments.first().map_or(0, |first| first.number);
         let latest = self.head.snapshot.as_ref().map_or(0, SnapshotFile::index);
         for name in self.files.list()? {
-            let is_old = segment_number(&name).is_some_and(|number| number < first)
+            let is_old = segment_number(&name).is_some_and(|number| number < first_number)
                 || snapshot_index(&name).is_some_and(|index| index < latest);
             if is_old {
                 self.files.remove(&name)?;
@@ -451,8 +479,11 @@ impl Storage {
     }
 
     fn remove_unfinished(&self) -> io::Result<()> {
-        let names = self.files.list()?.into_iter();
-        let mut names = names.filter(|name| is_unfinished(name) && is_segment_or_snapshot(name));
-        names.try_for_each(|name| self.files.remove(&name))
+        for name in self.files.list()? {
+            if is_unfinished(&name) && is_segment_or_snapshot(&name) {
+                self.files.remove(&name)?;
+            }
+        }
+        Ok(())
     }
 }

@@ -50,8 +50,10 @@ impl SyncTimes {
     pub(crate) fn slowness(&self, now: Instant) -> Option<Duration> {
         let slow = self.slow.lock();
         let (oldest, _) = slow.get(SLOW_SYNCS - 1)?;
-        let longest = slow.iter().map(|(_, took)| *took).max();
-        longest.filter(|_| now.saturating_duration_since(*oldest) < WINDOW)
+        if now.saturating_duration_since(*oldest) >= WINDOW {
+            return None;
+        }
+        slow.iter().map(|(_, took)| *took).max()
     }
 }
 

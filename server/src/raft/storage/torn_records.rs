@@ -35,17 +35,17 @@ impl Header {
     fn read(segment: u64, offset: usize, bytes: &[u8]) -> Option<Self> {
         let (numbers, _) = bytes.get(..HEADER_BYTES)?.as_chunks::<4>();
         let numbers = <[[u8; 4]; 3]>::try_from(numbers).ok()?;
-        let [payload_bytes, checksum, own] = numbers.map(u32::from_le_bytes);
+        let [payload_bytes, checksum, header_checksum] = numbers.map(u32::from_le_bytes);
         let header = Self {
             payload_bytes,
             checksum,
         };
-        (own == header.own_checksum(segment, offset)).then_some(header)
+        (header_checksum == header.own_checksum(segment, offset)).then_some(header)
     }
 
     fn write(&self, segment: u64, offset: usize, record: &mut [u8]) {
-        let own = self.own_checksum(segment, offset);
-        let numbers = [self.payload_bytes, self.checksum, own];
+        let header_checksum = self.own_checksum(segment, offset);
+        let numbers = [self.payload_bytes, self.checksum, header_checksum];
         for (chunk, number) in record.chunks_mut(4).zip(numbers) {
             chunk.copy_from_slice(&number.to_le_bytes());
         }
@@ -108,6 +108,7 @@ pub(super) fn read(
             Ok(None)
         };
     };
+
     let payload = offset + HEADER_BYTES..offset + HEADER_BYTES + header.payload_bytes as usize;
     let end = payload.end.next_multiple_of(SECTOR_BYTES);
     let Some(record) = bytes.get(offset..end) else {
@@ -116,6 +117,7 @@ pub(super) fn read(
     if crc32fast::hash(&record[HEADER_BYTES..]) == header.checksum {
         return Ok(Some((bytes.slice(payload), end)));
     }
+
     if record.chunks(SECTOR_BYTES).any(is_unused) && is_unused(&bytes[end..]) {
         Ok(None)
     } else {

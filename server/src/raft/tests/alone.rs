@@ -29,7 +29,7 @@ use crate::raft::transport::{LocalReplica, Peers};
 const ADDRESS: &str = "127.0.0.1:1";
 
 fn identity() -> Identity {
-    Identity::of_new(1, 11)
+    Identity::without_cluster(1, 11)
 }
 
 fn config(snapshot_every: u64) -> ReplicaConfig {

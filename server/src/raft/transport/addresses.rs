@@ -38,11 +38,11 @@ pub(super) enum AddressUpdate {
 
 impl AddressBook {
     pub(super) fn update_by(&self, id: u64, contact: &Member, answer: AnswerTo) -> AddressUpdate {
-        let guest = self.non_members.get(&id);
-        let is_new = guest.is_none_or(|guest| guest.contact != *contact);
+        let non_member = self.non_members.get(&id);
+        let is_new = non_member.is_none_or(|non_member| non_member.contact != *contact);
         match self.members.get(&id) {
             Some(member) if member.contact.disk_id == contact.disk_id => {
-                match (member.contact.address == contact.address, guest) {
+                match (member.contact.address == contact.address, non_member) {
                     (false, _) => AddressUpdate::Moved,
                     (true, Some(_)) => AddressUpdate::Back,
                     (true, None) => AddressUpdate::Nothing,

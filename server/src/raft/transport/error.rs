@@ -93,6 +93,7 @@ pub(super) fn classify(id: u64, address: &str, status: Status) -> PeerError {
             status: Box::new(status),
         };
     };
+
     let mut cause = Some(source);
     let mut reason = source.to_string();
     let mut is_connect = false;
@@ -101,6 +102,7 @@ pub(super) fn classify(id: u64, address: &str, status: Status) -> PeerError {
         reason = error_text(error);
         cause = error.source();
     }
+
     if is_connect {
         PeerError::NotSent {
             id,

@@ -64,12 +64,14 @@ impl PeerState {
 
     fn record_answer(&mut self, sent_at: Instant, mut answer: HeartbeatResponse) {
         self.failure.take_if(|failure| failure.run != answer.run);
+
         let last = Arc::make_mut(&mut self.last);
         if (answer.run, answer.version) == (last.run, last.version) {
             answer.counts = std::mem::take(&mut last.counts);
         }
         *last = answer;
-        (self.reach, self.answered_at) = (Reach::Answered, sent_at);
+        self.reach = Reach::Answered;
+        self.answered_at = sent_at;
     }
 }
 
@@ -87,7 +89,10 @@ impl Peers {
     /// Fills the table until it is cancelled. A member that hangs delays no other one.
     pub async fn send_heartbeats(self) {
         let mut ticks = ticks(HEARTBEAT_INTERVAL);
-        let (mut open, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut open = FuturesUnordered::new();
+        // The ids of the members that have a heartbeat in `open`.
+        let mut busy = BTreeSet::new();
+
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
@@ -97,14 +102,19 @@ impl Peers {
                     continue;
                 }
             }
+
             let members = self.read().members.clone();
             self.inner.table.send_if_modified(|table| {
                 let before = table.len();
                 table.retain(|id, _| members.contains_key(id));
                 table.len() != before
             });
-            let idle = members.into_values().filter(|peer| busy.insert(peer.id));
-            open.extend(idle.map(|peer| self.exchange(peer)));
+
+            for peer in members.into_values() {
+                if busy.insert(peer.id) {
+                    open.push(self.exchange(peer));
+                }
+            }
         }
     }
 
@@ -138,6 +148,7 @@ impl Peers {
                 Err(_) => state.reach = Reach::Silent,
             });
         };
+
         tokio::join!(exchange, self.reconnect_if_misdirected(&peer));
         peer.id
     }
@@ -147,14 +158,22 @@ impl Peers {
         peer: &Peer,
         failure: Option<&Failure>,
     ) -> Result<HeartbeatResponse, PeerError> {
-        let known = (self.inner.table.borrow().get(&peer.id))
-            .map(|state| (state.last.run, state.last.version));
-        let (known_run, known_version) = known.unwrap_or_default();
+        let (known_run, known_version) = self
+            .inner
+            .table
+            .borrow()
+            .get(&peer.id)
+            .map(|state| (state.last.run, state.last.version))
+            .unwrap_or_default();
+
         let call = error::repeat_if_closing(|| {
-            let mut client = (peer.calls.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let mut client = peer
+                .calls
+                .clone()
+                .max_decoding_message_size(ANSWER_BYTES_MAX);
             let request = HeartbeatRequest {
-                cluster_id: self.own().cluster_id,
-                from_replica: self.own().id,
+                cluster_id: self.local().cluster_id,
+                from_replica: self.local().id,
                 known_run,
                 known_version,
                 failure: failure.cloned(),

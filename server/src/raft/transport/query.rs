@@ -73,18 +73,22 @@ impl Peers {
     ) -> Result<Q::Answer, PeerError> {
         let peer = self.peer(id)?;
         let client = peer.calls.max_decoding_message_size(ANSWER_BYTES_MAX);
+
         let call = error::repeat_if_closing(|| {
             let mut client = client.clone();
             let request = QueryRequest {
-                cluster_id: self.own().cluster_id,
+                cluster_id: self.local().cluster_id,
                 query: Some(query.clone().wrap()),
             };
             async move {
                 let answer = client.query(request).await?.into_inner().answer;
-                let answer = answer.and_then(Q::unwrap_answer).map(tonic::Response::new);
-                answer.ok_or_else(|| Status::internal("the answer does not belong to the query"))
+                answer
+                    .and_then(Q::unwrap_answer)
+                    .map(tonic::Response::new)
+                    .ok_or_else(|| Status::internal("the answer does not belong to the query"))
             }
         });
+
         let answer = error::within(within, id, &peer.contact.address, call).await;
         peer.is_silent.store(answer.is_err(), Ordering::Relaxed);
         answer
@@ -97,8 +101,9 @@ impl Peers {
         query: &Q,
     ) -> Vec<(u64, Option<Q::Answer>)> {
         let answers = self.ids().into_iter().map(|id| async move {
-            let is_silent =
-                (self.peer(id)).is_ok_and(|peer| peer.is_silent.load(Ordering::Relaxed));
+            let is_silent = self
+                .peer(id)
+                .is_ok_and(|peer| peer.is_silent.load(Ordering::Relaxed));
             let within = if is_silent { SILENT_TIMEOUT } else { within };
             let answer = timeout(within, self.ask(id, ASK_TIMEOUT, query)).await;
             (id, answer.ok().and_then(Result::ok))

@@ -18,13 +18,20 @@ impl Peers {
         if peer.contact.address.parse::<SocketAddr>().is_ok() {
             return;
         }
-        let (own, id, address) = (self.own(), peer.id, &peer.contact.address);
-        let ask = |client| identify(client, id, address, own.id, own.contact.disk_id);
+
+        let local = self.local();
+        let id = peer.id;
+        let address = &peer.contact.address;
+        let ask = |client| identify(client, id, address, local.id, local.contact.disk_id);
         let answers = join_all([peer.raft.clone(), peer.calls.clone()].map(ask)).await;
-        let mut answers = answers.into_iter().flatten();
-        let Some(other) = answers.find(|answer| answer.replica_id != id) else {
+        let Some(other) = answers
+            .into_iter()
+            .flatten()
+            .find(|answer| answer.replica_id != id)
+        else {
             return;
         };
+
         let found = other.replica_id;
         tracing::warn!(
             peer = id,
@@ -32,8 +39,10 @@ impl Peers {
             found,
             "another replica answers; connecting again"
         );
+
         let mut known = self.write();
-        if let Some(member) = known.members.get_mut(&id).filter(|now| now.is_same(peer))
+        if let Some(member) = known.members.get_mut(&id)
+            && member.is_same(peer)
             && let Some(reopened) = self.inner.open(id, peer.contact.clone())
         {
             *member = reopened;

@@ -21,31 +21,36 @@ const CHUNK_BYTES: usize = 64 << 10;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn send(
-    own: &LocalReplica,
+    local: &LocalReplica,
     peer: &Peer,
     mut message: Message,
 ) -> Result<(), PeerError> {
     let data = std::mem::take(&mut message.snapshot.get_or_insert_default().data);
     let head = SnapshotHead {
         to_replica: peer.id,
-        cluster_id: own.cluster_id,
+        cluster_id: local.cluster_id,
         message: message.encode_to_vec().into(),
         data_length: data.len() as u64,
         data_checksum: trimtab_proto::checksum(&data),
         to_disk: peer.contact.disk_id,
-        from_disk: own.contact.disk_id,
+        from_disk: local.contact.disk_id,
     };
+
     let parts = std::iter::once(Part::Head(head)).chain(chunks(data).map(Part::Chunk));
     let (progress, mut progressed) = watch::channel(());
     let requests = parts.map(move |part| {
         progress.send_replace(());
         InstallSnapshotRequest { part: Some(part) }
     });
-    // It has its own connection, because pings and other requests would wait behind the chunks.
-    let (id, address) = (peer.id, &peer.contact.address);
+
+    // The transfer has its own connection, because pings and other requests would wait behind the
+    // chunks.
+    let id = peer.id;
+    let address = &peer.contact.address;
     let endpoint = endpoint_without_pings(id, address)?;
-    let mut client = client(own.dialer.channel(&endpoint, id));
+    let mut client = client(local.dialer.channel(&endpoint, id));
     let mut call = pin!(client.install_snapshot(tokio_stream::iter(requests)));
+
     loop {
         tokio::select! {
             ended = &mut call => {
@@ -55,6 +60,7 @@ pub(super) async fn send(
             () = sleep(PROGRESS_TIMEOUT) => break,
         }
     }
+
     Err(PeerError::Lost {
         id,
         address: address.clone(),

@@ -91,6 +91,7 @@ impl PeerStreams {
         if self.changes != self.peers.changes() {
             self.close_outdated();
         }
+
         let id = message.to;
         let stream = match self.streams.entry(id) {
             Entry::Occupied(stream) => stream.into_mut(),
@@ -102,6 +103,7 @@ impl PeerStreams {
                 vacant.insert(open(&self.peers, peer, &self.reports))
             }
         };
+
         if message.snapshot.is_some() {
             send_snapshot(&self.peers, stream, &self.reports, message);
             return;
@@ -139,10 +141,14 @@ impl PeerStreams {
 
 fn open(peers: &Peers, peer: Peer, reports: &Reports) -> PeerStream {
     let (messages, waiting) = mpsc::channel(STREAM_MESSAGES_MAX);
-    let own = peers.own().clone();
-    let (to, reports) = (peer.clone(), Arc::clone(reports));
-    let runtime = peers.raft_runtime();
-    runtime.spawn(keep_open(own, to, waiting, reports));
+    let task = keep_open(
+        peers.local().clone(),
+        peer.clone(),
+        waiting,
+        Arc::clone(reports),
+    );
+    peers.raft_runtime().spawn(task);
+
     PeerStream {
         peer,
         messages,
@@ -151,20 +157,23 @@ fn open(peers: &Peers, peer: Peer, reports: &Reports) -> PeerStream {
 }
 
 fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &Reports, message: Message) {
-    let (own, peer) = (peers.own().clone(), stream.peer.clone());
+    let local = peers.local().clone();
+    let peer = stream.peer.clone();
     let reports = Arc::clone(reports);
     let under_way = Arc::clone(&stream.snapshot_under_way);
+
     peers.inner.runtime.spawn(async move {
         let arrived = if under_way.swap(true, Ordering::AcqRel) {
             false
         } else {
-            let sent = snapshot_sender::send(&own, &peer, message).await;
+            let sent = snapshot_sender::send(&local, &peer, message).await;
             under_way.store(false, Ordering::Release);
             if let Err(error) = &sent {
                 tracing::warn!(peer = peer.id, %error, "snapshot not delivered");
             }
             sent.is_ok()
         };
+
         // Raft sends nothing to this peer until it gets this report.
         let ended = Report::SnapshotEnded {
             peer: peer.id,
@@ -179,20 +188,22 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &Reports, message:
 /// Keeps a stream open until it is closed. After each break it reports the loss, pauses, and drops
 /// outdated messages.
 async fn keep_open(
-    own: LocalReplica,
+    local: LocalReplica,
     peer: Peer,
     mut waiting: mpsc::Receiver<Message>,
     reports: Reports,
 ) {
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     let mut is_reported = false;
-    // Connects when there is a message.
+
+    // The connection is opened only when there is a message.
     while let Some(first) = waiting.recv().await {
         let opened = Instant::now();
-        let ended = stream(&own, &peer, first, &mut waiting).await;
+        let ended = stream(&local, &peer, first, &mut waiting).await;
         if matches!(ended, Ok(End::Closed)) {
             return;
         }
+
         // The last messages may be lost.
         reports(Report::Unreachable(peer.id));
         let broken = match ended {
@@ -202,19 +213,22 @@ async fn keep_open(
                 continue;
             }
         };
+
         // If it could not connect, there was no process that could have ended.
         if matches!(broken, PeerError::Lost { .. }) {
             tokio::spawn(report_if_ended(peer.clone(), Arc::clone(&reports)));
         }
+
         if opened.elapsed() >= STREAM_SETTLED {
             backoff.reset();
             is_reported = false;
         }
-        // Once per outage, not once per attempt.
+        // The loss is logged once per outage, not once per attempt.
         if !is_reported {
             tracing::warn!(peer = peer.id, error = %broken, "connection to a replica lost");
             is_reported = true;
         }
+
         let pause = backoff.next(&mut rand::rng());
         tokio::time::sleep(pause).await;
         while waiting.try_recv().is_ok() {}
@@ -238,7 +252,7 @@ enum End {
 
 /// Sends messages on one stream until it breaks or is closed.
 async fn stream(
-    own: &LocalReplica,
+    local: &LocalReplica,
     peer: &Peer,
     first: Message,
     waiting: &mut mpsc::Receiver<Message>,
@@ -251,6 +265,7 @@ async fn stream(
         Err(status) => Err(classify(peer.id, &peer.contact.address, status)),
         Ok(_) => Ok(End::Renew),
     };
+
     let mut next = Some(first);
     loop {
         let message = match next.take() {
@@ -264,14 +279,15 @@ async fn stream(
                 },
             },
         };
+
         let request = RaftRequest {
             to_replica: peer.id,
-            cluster_id: own.cluster_id,
+            cluster_id: local.cluster_id,
             messages: gather(message, waiting),
             to_disk: peer.contact.disk_id,
-            from_replica: own.id,
-            from_disk: own.contact.disk_id,
-            from_address: own.contact.address.clone(),
+            from_replica: local.id,
+            from_disk: local.contact.disk_id,
+            from_address: local.contact.address.clone(),
         };
         tokio::select! {
             biased;
@@ -284,6 +300,7 @@ async fn stream(
             }
         }
     }
+
     drop(requests);
     // It does not matter whether the last messages arrive.
     let _ = tokio::time::timeout(GOODBYE_TIMEOUT, call).await;
@@ -300,7 +317,11 @@ fn gather(first: Message, waiting: &mut mpsc::Receiver<Message>) -> Vec<Bytes> {
         size += message.len();
         messages.push(message);
         let has_room = size < BATCH_BYTES_MAX && messages.len() < BATCH_MESSAGES_MAX;
-        next = has_room.then(|| waiting.try_recv().ok()).flatten();
+        next = if has_room {
+            waiting.try_recv().ok()
+        } else {
+            None
+        };
     }
     messages
 }

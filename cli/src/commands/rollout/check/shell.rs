@@ -39,13 +39,14 @@ pub(super) enum Outcome {
     Unknown(String),
 }
 
-/// Dropping it stops the command.
+/// The process of a check. Dropping it stops the command.
 struct Shell(Child);
 
 pub(super) async fn run(command: String, rollout: Rollout) -> Ended {
     let plan = rollout.plan();
     let pause = plan.step_time().unwrap_or(PAUSE_MAX).min(PAUSE_MAX);
     let limit = plan.check_timeout().unwrap_or(Duration::MAX);
+
     let mut output = Vec::new();
     let attempts = async {
         loop {
@@ -55,6 +56,7 @@ pub(super) async fn run(command: String, rollout: Rollout) -> Ended {
             }
         }
     };
+
     let outcome = match timeout(limit, attempts).await {
         Ok(Ok(status)) if status.success() => Outcome::Passed,
         Ok(Ok(status)) if NOT_STARTED.map(Some).contains(&status.code()) => {
@@ -73,6 +75,7 @@ pub(super) async fn run(command: String, rollout: Rollout) -> Ended {
 async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::Result<ExitStatus> {
     let mut shell = Shell(shell(command, rollout).spawn()?);
     let mut pipe = shell.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+
     let copy = async {
         let mut buffer = [0; 4_096];
         while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
@@ -86,6 +89,7 @@ async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::
         let _ = shell.0.wait().await;
         sleep(OUTPUT_WITHIN).await;
     };
+
     tokio::select! {
         () = copy => {}
         () = ended => {}
@@ -93,40 +97,54 @@ async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::
     shell.0.wait().await
 }
 
-fn shell(command: &str, rollout: &Rollout) -> Command {
+/// Returns the variables that describe the step to the command.
+fn environment(rollout: &Rollout) -> Vec<(&'static str, String)> {
     let list = |field: fn(&RolloutTarget) -> String| {
-        Vec::from_iter(rollout.targets.iter().map(field)).join(" ")
+        let values: Vec<String> = rollout.targets.iter().map(field).collect();
+        values.join(" ")
     };
     let start = rollout.step_started_at().unwrap_or(UNIX_EPOCH);
     let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs().max(1).to_string();
+
+    let mut variables = vec![
+        ("TRIMTAB_ROLLOUT_ID", rollout.id.to_string()),
+        (
+            "TRIMTAB_ROLLOUT_SERVICES",
+            list(|target| target.service.clone()),
+        ),
+        (
+            "TRIMTAB_ROLLOUT_CANARIES",
+            list(|target| target.canary.clone()),
+        ),
+        (
+            "TRIMTAB_ROLLOUT_CONTROLS",
+            list(|target| target.controls.join(",")),
+        ),
+        (
+            "TRIMTAB_ROLLOUT_STEP_START",
+            seconds(start.duration_since(UNIX_EPOCH).ok()),
+        ),
+        (
+            "TRIMTAB_ROLLOUT_STEP_SECONDS",
+            seconds(start.elapsed().ok()),
+        ),
+    ];
+    if let Some(share) = share(rollout) {
+        variables.push(("TRIMTAB_ROLLOUT_SHARE", share.to_string()));
+    }
+    variables
+}
+
+fn shell(command: &str, rollout: &Rollout) -> Command {
     let mut shell = Command::new("sh");
     shell
         .args(["-c", &format!("exec 2>&1\n{command}")])
-        .env("TRIMTAB_ROLLOUT_ID", rollout.id.to_string())
-        .env(
-            "TRIMTAB_ROLLOUT_SERVICES",
-            list(|target| target.service.clone()),
-        )
-        .env(
-            "TRIMTAB_ROLLOUT_CANARIES",
-            list(|target| target.canary.clone()),
-        )
-        .env(
-            "TRIMTAB_ROLLOUT_CONTROLS",
-            list(|target| target.controls.join(",")),
-        )
-        .envs(share(rollout).map(|share| ("TRIMTAB_ROLLOUT_SHARE", share.to_string())))
-        .env(
-            "TRIMTAB_ROLLOUT_STEP_START",
-            seconds(start.duration_since(UNIX_EPOCH).ok()),
-        )
-        .env(
-            "TRIMTAB_ROLLOUT_STEP_SECONDS",
-            seconds(start.elapsed().ok()),
-        )
+        .envs(environment(rollout))
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
-    // Otherwise Ctrl-C would end the command, and that would look like a failed check.
+
+    // The command gets its own process group. Otherwise Ctrl-C would end it, and that would look
+    // like a failed check.
     #[cfg(unix)]
     shell.process_group(0);
     shell

@@ -39,12 +39,12 @@ pub(in crate::commands::rollout) fn rules(signals: &[SignalRule]) -> String {
 /// Which signals a verdict shows with their values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(in crate::commands::rollout) enum Detail {
-    /// Those that are worse or inconclusive.
+    /// Only the signals that are worse or inconclusive.
     Deciding,
     All,
 }
 
-/// The text is empty before the first interval is judged.
+/// Shows the analysis of one target. The text is empty before the first interval is judged.
 pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) -> String {
     let Some(analysis) = &target.analysis else {
         return String::new();
@@ -56,7 +56,7 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
         );
         detail == Detail::All || !is_settled
     });
-    let (of_service, of_releases): (Vec<_>, Vec<_>) = shown
+    let (service_signals, release_signals): (Vec<_>, Vec<_>) = shown
         .iter()
         .copied()
         .partition(|signal| signal.name == "service");
@@ -71,10 +71,10 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     }
 
     let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
-    text += &table(&of_releases, &step, &headings);
+    text += &table(&release_signals, &step, &headings);
     // These values belong to no release, so they must not stand in the column of one.
     text += &table(
-        &of_service,
+        &service_signals,
         &step,
         &["ALL CALLS".to_owned(), "BASELINE".to_owned()],
     );
@@ -89,7 +89,8 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     text + &names(&folded, SignalAnswer::NotJudged, "not judged:", FAINT)
 }
 
-/// Empty without signals. `headings` are those of the two compared values.
+/// Shows one row for each metric. `headings` are those of the two compared values. The text is
+/// empty without signals.
 fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> String {
     if signals.is_empty() {
         return String::new();

@@ -12,22 +12,28 @@ use crate::metrics::EndpointCounts;
 
 impl<C: Connection> EndpointSet<C> {
     pub(super) fn report_ejection(&self, change: &EjectionChange) {
-        let (service, group, instance) = (&*self.service, &*change.group, &*change.id);
+        let service = &*self.service;
+        let group = &*change.group;
+        let instance = &*change.id;
+
         let Some((reason, duration)) = change.ejected else {
             tracing::info!(service, group, instance, "ejection ended");
             return;
         };
+
         let (reason, why) = match reason {
             EjectionReason::ConsecutiveFailures(failures) => {
                 let why = format!("{failures} consecutive calls failed");
                 ("consecutive_failures", why)
             }
             EjectionReason::SuccessRate { own, mean } => {
-                let (own, mean) = (own * 100.0, mean * 100.0);
+                let own = own * 100.0;
+                let mean = mean * 100.0;
                 let why = format!("{own:.1} % of its calls succeeded, of its group {mean:.1} %");
                 ("success_rate", why)
             }
         };
+
         tracing::warn!(service, group, instance, ?duration, why, "instance ejected");
         self.metrics.ejected(&change.group, reason);
     }
@@ -42,6 +48,7 @@ impl<C: Connection> EndpointSet<C> {
                 unreachable_weight += group.weight;
             }
         }
+
         for endpoint in self.endpoints.values() {
             let counts = groups.entry(Arc::clone(&endpoint.group)).or_default();
             match endpoint.connection.state() {
@@ -51,6 +58,7 @@ impl<C: Connection> EndpointSet<C> {
             }
             counts.ejected += usize::from(endpoint.is_ejected());
         }
+
         let revision = self.view.revision;
         self.metrics.update(revision, unreachable_weight, groups);
     }
@@ -61,8 +69,11 @@ impl<C: Connection> EndpointSet<C> {
         if before.as_ref() == Some(fallback) {
             return;
         }
-        let (service, revision) = (&*self.service, self.view.revision);
-        let (level, unreachable) = (fallback.level, &fallback.unreachable);
+
+        let service = &*self.service;
+        let revision = self.view.revision;
+        let level = fallback.level;
+        let unreachable = &fallback.unreachable;
         if fallback.is_degraded() {
             tracing::warn!(
                 service, revision, %level, ?unreachable,

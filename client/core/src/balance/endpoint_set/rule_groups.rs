@@ -14,17 +14,22 @@ use crate::sticky::BUCKETS;
 type GroupPicker<C> = (Arc<str>, Picker<Arc<Endpoint<C>>>);
 
 impl<C: Connection> EndpointSet<C> {
-    /// For each group that a rule names: a picker in which it has all weight. Its endpoints share
-    /// the connections of the others, and report their calls apart.
+    /// Builds a picker for each group that a rule names, in which that group has all weight. Its
+    /// endpoints share the connections of the main picker, but report their calls separately.
     pub(super) fn rule_pickers(
         &mut self,
         config: &PickerConfig<'_>,
         rng: &mut impl Rng,
     ) -> Box<[GroupPicker<C>]> {
-        let (view, mut pickers) = (&self.view, Vec::new());
+        let view = &self.view;
         self.rule_states.retain(|group, _| view.rules.names(group));
-        let is_named = |name: &str| view.rules.names(name);
-        for group in view.groups.iter().filter(|group| is_named(&group.name)) {
+
+        let mut pickers = Vec::new();
+        for group in view
+            .groups
+            .iter()
+            .filter(|group| view.rules.names(&group.name))
+        {
             let load = self.loads.by_rule(&group.name);
             let mut candidates = self.candidates(group);
             let mut endpoints = Vec::with_capacity(candidates.len());
@@ -32,6 +37,7 @@ impl<C: Connection> EndpointSet<C> {
                 candidate.target = Arc::new(candidate.target.counting_in(Arc::clone(&load)));
                 endpoints.push(Arc::clone(&candidate.target));
             }
+
             let only = CandidateGroup {
                 name: Arc::clone(&group.name),
                 state: group.state,
@@ -40,12 +46,14 @@ impl<C: Connection> EndpointSet<C> {
             };
             let state = self.rule_states.entry(Arc::clone(&group.name));
             let picker = Picker::new(vec![only], config, state.or_default(), rng);
+
             let source = PickerSource {
                 view: Arc::clone(view),
                 endpoints: endpoints.into(),
             };
             pickers.push((Arc::clone(&group.name), picker.with_source(source)));
         }
+
         pickers.into()
     }
 }

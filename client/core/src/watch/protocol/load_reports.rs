@@ -34,6 +34,7 @@ impl WatchProtocol {
         if !self.outbox.is_empty() {
             return;
         }
+
         let all = !std::mem::replace(&mut self.has_reported, true);
         let services = subscriptions.services().map(WatchedService::loads);
         let reports = take_reports(services, now, all).into_iter();
@@ -52,10 +53,12 @@ pub fn last_report(
     if reports.is_empty() {
         return Vec::new();
     }
+
     // No later report would end these calls.
     for load in reports.iter_mut().flat_map(|report| &mut report.loads) {
         load.in_flight = 0;
     }
+
     // The registry waits for no ack of an observer.
     let hello = Request::Hello(wire::Hello {
         observer: true,
@@ -68,9 +71,10 @@ pub fn last_report(
             ..wire::Subscribe::default()
         })
     });
-    let requests = std::iter::once(hello).chain(subscriptions);
-    let requests = requests.chain(reports.into_iter().map(Request::LoadReports));
-    requests
+
+    std::iter::once(hello)
+        .chain(subscriptions)
+        .chain(reports.into_iter().map(Request::LoadReports))
         .map(|kind| wire::WatchRequest { kind: Some(kind) })
         .collect()
 }
@@ -81,10 +85,11 @@ fn take_reports<'a>(
     now: Instant,
     all: bool,
 ) -> Vec<wire::LoadReports> {
-    let (mut loads, mut instance_errors) = (Vec::new(), Vec::new());
-    for of_service in services {
-        let service = of_service.service();
-        for report in of_service.report(now, all) {
+    let mut loads = Vec::new();
+    let mut instance_errors = Vec::new();
+    for service_loads in services {
+        let service = service_loads.service();
+        for report in service_loads.report(now, all) {
             let instances = report.counts.instances.iter();
             instance_errors.extend(instances.map(|(id, counts)| wire::InstanceErrors {
                 service: service.to_string(),
@@ -99,9 +104,20 @@ fn take_reports<'a>(
             loads.push(load_to_wire(service, report));
         }
     }
+
     instance_errors.sort_by_key(|instance| Reverse((instance.errors, instance.client_errors)));
     instance_errors.truncate(REPORTED_INSTANCES_MAX);
-    let (mut reports, mut bytes): (Vec<wire::LoadReports>, _) = (Vec::new(), 0);
+
+    split_into_messages(loads, instance_errors)
+}
+
+/// Divides the loads into messages of limited size. The first message has all `instance_errors`.
+fn split_into_messages(
+    loads: Vec<wire::GroupLoad>,
+    mut instance_errors: Vec<wire::InstanceErrors>,
+) -> Vec<wire::LoadReports> {
+    let mut reports: Vec<wire::LoadReports> = Vec::new();
+    let mut bytes = 0;
     for load in loads {
         let length = load.encoded_len();
         match reports.last_mut() {
@@ -123,22 +139,28 @@ fn take_reports<'a>(
 }
 
 pub(super) fn report_interval(welcome: &wire::Welcome) -> Duration {
-    let interval = welcome.report_interval.as_ref();
-    let interval = interval.and_then(trimtab_proto::duration::parse);
-    let interval = interval.unwrap_or(REPORT_INTERVAL);
-    interval.clamp(REPORT_INTERVAL_MIN, REPORT_INTERVAL_MAX)
+    welcome
+        .report_interval
+        .as_ref()
+        .and_then(trimtab_proto::duration::parse)
+        .unwrap_or(REPORT_INTERVAL)
+        .clamp(REPORT_INTERVAL_MIN, REPORT_INTERVAL_MAX)
 }
 
 /// A report of the calls in flight, if there are any.
 pub(super) fn calls_in_flight(watched: &WatchedService) -> Option<Request> {
-    let groups = watched.loads().in_flight().into_iter();
-    let loads = groups.map(|(group, in_flight)| wire::GroupLoad {
-        service: watched.name.to_string(),
-        group: group.to_string(),
-        in_flight: in_flight.into(),
-        ..wire::GroupLoad::default()
-    });
-    let loads: Vec<wire::GroupLoad> = loads.collect();
+    let loads: Vec<wire::GroupLoad> = watched
+        .loads()
+        .in_flight()
+        .into_iter()
+        .map(|(group, in_flight)| wire::GroupLoad {
+            service: watched.name.to_string(),
+            group: group.to_string(),
+            in_flight: in_flight.into(),
+            ..wire::GroupLoad::default()
+        })
+        .collect();
+
     (!loads.is_empty()).then(|| {
         Request::LoadReports(wire::LoadReports {
             loads,

@@ -32,11 +32,13 @@ impl WatchProtocol {
                 return Ok(None);
             }
         };
-        let is_subscribed = self.subscribed.contains_key(service.as_str());
-        let watched = subscriptions.get_mut(service);
-        let Some(watched) = watched.filter(|_| is_subscribed) else {
+        if !self.subscribed.contains_key(service.as_str()) {
+            return Ok(None);
+        }
+        let Some(watched) = subscriptions.get_mut(service) else {
             return Ok(None);
         };
+
         let service = Arc::clone(&watched.name);
         let known = &watched.state;
         let is_first = !self.subscription(&service).has_state;
@@ -44,12 +46,14 @@ impl WatchProtocol {
         if self.keep_views_until.is_some() && has_other_view {
             return Ok(None);
         }
+
         // A replica without a leader may be behind.
         let replaces_any = is_first && self.is_current;
         self.subscription(&service).has_state = true;
         if !matches!(update, Response::Delta(_)) {
             self.schedule_ack(&service, known, Duration::ZERO);
         }
+
         let newer = match update {
             Response::View(update) => {
                 self.subscription(&service).awaits_view = false;
@@ -68,14 +72,16 @@ impl WatchProtocol {
             }
             Response::Welcome(_) | Response::GoingAway(_) | Response::Revoked(_) => None,
         };
-        Ok(newer.map(|newer| {
-            if newer.revision() < watched.state.revision() {
-                // Otherwise no ack of the new revision would be sent.
-                self.subscription(&service).acked = 0;
-            }
-            watched.state = newer;
-            service
-        }))
+        let Some(newer) = newer else {
+            return Ok(None);
+        };
+
+        if newer.revision() < watched.state.revision() {
+            // Otherwise no ack of the new revision would be sent.
+            self.subscription(&service).acked = 0;
+        }
+        watched.state = newer;
+        Ok(Some(service))
     }
 
     fn subscription(&mut self, service: &Arc<str>) -> &mut SubscriptionState {
@@ -121,7 +127,8 @@ impl WatchProtocol {
         update: &wire::ViewUpdate,
         replaces_any: bool,
     ) -> Result<Option<ViewState>, DisconnectReason> {
-        let (revision, known_revision) = (update.revision, known.revision());
+        let revision = update.revision;
+        let known_revision = known.revision();
         if replaces_any && revision < known_revision {
             tracing::warn!(
                 %service, revision, known_revision,
@@ -136,8 +143,9 @@ impl WatchProtocol {
             }
             return Ok(None);
         }
-        let view = ReceivedView::decode(update);
-        let view = view.map_err(|error| DisconnectReason::Broken(error.to_string()))?;
+
+        let view = ReceivedView::decode(update)
+            .map_err(|error| DisconnectReason::Broken(error.to_string()))?;
         tracing::debug!(%service, revision, "view received");
         if let Source::Disk { cluster } = known.source() {
             tracing::info!(
@@ -145,6 +153,7 @@ impl WatchProtocol {
                 "the registry answers, its view replaces the cached one"
             );
         }
+
         Ok(Some(ViewState::Present {
             view,
             checksum: update.checksum,
@@ -162,6 +171,7 @@ impl WatchProtocol {
         if self.subscription(service).awaits_view || delta.revision <= known.revision() {
             return Ok(None);
         }
+
         let applied = match known {
             ViewState::Present {
                 view,
@@ -172,6 +182,7 @@ impl WatchProtocol {
                 "delta of {service}: there is no view that it applies to"
             ))),
         };
+
         match applied {
             Ok(view) => {
                 tracing::debug!(%service, revision = delta.revision, "delta received");
@@ -223,6 +234,7 @@ impl WatchProtocol {
             let reason = format!("the replica does not read {OUTBOX_MAX} waiting requests");
             return Err(DisconnectReason::Broken(reason));
         }
+
         self.outbox.push_back(Request::Subscribe(wire::Subscribe {
             service: service.to_string(),
             takes_deltas: true,

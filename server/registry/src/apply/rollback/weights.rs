@@ -24,9 +24,12 @@ pub(super) fn without(
     taken: &[&GroupName],
     force: bool,
 ) -> Result<Earlier, NoWayBack> {
-    let weighted = taken.iter().filter(|name| current.weights.get(name) > 0);
-    let mut weighted = weighted.filter_map(|name| service.group(name));
+    let mut weighted = taken
+        .iter()
+        .filter(|name| current.weights.get(name) > 0)
+        .filter_map(|name| service.group(name));
     let release_number = weighted.clone().map(|group| group.release_number).max();
+
     let is_newer =
         |name: &GroupName| service.group(name).map(|group| group.release_number) > release_number;
     let has_instances =
@@ -38,6 +41,7 @@ pub(super) fn without(
         }
         _ => false,
     };
+
     let last_with_calls = service
         .history()
         .find_map(|change| change.after.weights.keep(can_take_calls));
@@ -61,18 +65,18 @@ pub(super) fn without(
     let Some((group, weight)) = weights.iter().find(rises) else {
         return Ok(earlier);
     };
+
     // Callers would send the share of a group without instances to the newer release.
     let has_older = weights
         .iter()
         .any(|(name, _)| !is_newer(name) && has_instances(name));
-    let fixed = weights.with_fixed(&current.weights, is_newer);
-    match fixed.filter(|_| has_older) {
-        Some(weights) => {
+    match weights.with_fixed(&current.weights, is_newer) {
+        Some(weights) if has_older => {
             let warning = format!("{group} is a newer release, so it keeps its share");
             Ok(with_weights(current, weights, Some(warning)))
         }
-        None if force => Ok(earlier),
-        None => Err(NoWayBack::NewerRelease {
+        _ if force => Ok(earlier),
+        _ => Err(NoWayBack::NewerRelease {
             service: service.name().clone(),
             group: group.clone(),
             weight,
@@ -90,10 +94,8 @@ fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> E
 
 fn no_other_group(service: &Service, current: &Route, raise: Option<&RouteChange>) -> NoWayBack {
     let service = service.name().clone();
-    match (
-        raise.and_then(|raise| raise.before.as_deref()),
-        current.weights.only(),
-    ) {
+    let before = raise.and_then(|raise| raise.before.as_deref());
+    match (before, current.weights.only()) {
         (Some(before), _) => NoWayBack::GroupsGone {
             service,
             groups: groups(before),
@@ -112,6 +114,7 @@ fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Opti
     let before = raise.before.as_ref()?;
     let stays = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
     let weights = before.weights.keep(stays)?;
+
     let left_out = before.weights.iter().filter(|(name, _)| !stays(name));
     let warnings = left_out.map(|(name, weight)| {
         let had = percent(weight);
@@ -121,6 +124,7 @@ fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Opti
         };
         format!("group {name} had {had}% and is {now}: the other groups get its share")
     });
+
     Some(Earlier {
         warnings: warnings.map(Notice::from).collect(),
         route: Arc::new(current.restored(weights, before)),

@@ -17,13 +17,17 @@ pub(super) fn before_last_change(service: &Service, current: &Route) -> Result<E
         if Some(change.revision) != origin {
             continue;
         }
+
         let after = &change.after;
-        let rules = (after.rules).keep(|name| may_get_rules(service, name, change.revision));
+        let rules = after
+            .rules
+            .keep(|name| may_get_rules(service, name, change.revision));
         if after.policy != current.policy || rules != current.rules {
             // An earlier rollback restored the weights, and kept a newer policy or newer rules.
             // These are undone first.
             return exactly(service, after, change.revision);
         }
+
         let Some((before, before_origin)) = change.before.as_ref().zip(change.before_origin) else {
             break;
         };
@@ -31,9 +35,11 @@ pub(super) fn before_last_change(service: &Service, current: &Route) -> Result<E
         if before.rules == after.rules || *earlier.route != *current {
             return Ok(earlier);
         }
+
         // The change was only about rules that cannot return, so nothing of it is left to undo.
         origin = Some(before_origin);
     }
+
     let why = NoWayBack::FirstRoute(service.name().clone());
     Err(no_way_back(service, current, why))
 }
@@ -69,16 +75,19 @@ fn exactly(service: &Service, route: &Route, origin: Revision) -> Result<Earlier
             how,
         });
     }
+
     let warnings = route.weights.iter().filter_map(|(name, _)| {
         let rollback = service.group(name)?.rolled_back_by.as_ref()?;
         Some(format!(
             "group {name} gets calls again. It was taken back by {rollback}"
         ))
     });
+
     let restored = route.keep_rules(|name| may_get_rules(service, name, origin));
     let left_out = route.rules.except(&restored.rules).map(|rule| {
         format!("the rule `{rule}` does not return: its group was rolled back or is gone")
     });
+
     Ok(Earlier {
         warnings: warnings.chain(left_out).map(Notice::from).collect(),
         route: Arc::new(restored),

@@ -35,7 +35,7 @@ impl Registry {
             Some(rollout) if !rollout.is_bake() => {
                 return Err(RolloutRefusal::Judged(named.service.clone()).into());
             }
-            Some(running) if running.plan == bake.plan && is_of(&running, named) => {
+            Some(running) if running.plan == bake.plan && has_canary(&running, named) => {
                 return Ok(self.no_change(at).map(|routed| Outcome::Rollout {
                     rollout: running,
                     joined: true,
@@ -107,7 +107,7 @@ impl Registry {
     }
 }
 
-fn is_of(bake: &Rollout, named: &NewCanary) -> bool {
+fn has_canary(bake: &Rollout, named: &NewCanary) -> bool {
     bake.canary(&named.service)
         .is_some_and(|canary| canary.group == named.group)
 }

@@ -17,32 +17,52 @@ impl Registry {
         outcome: &Outcome,
         events: &mut Vec<Event>,
     ) {
-        let changed = events.iter().filter_map(|event| match event {
+        for name in self.affected_services(command, outcome, events) {
+            let canary = self.canary_for_view(&name);
+            if self
+                .service(&name)
+                .is_some_and(|service| service.canary != canary)
+                && let Some(service) = self.service_mut(&name)
+            {
+                service.canary = canary;
+                service.revision = at.revision();
+                events.extend(service.changed().filter(|event| !events.contains(event)));
+            }
+        }
+    }
+
+    /// Returns the services of the rollouts and bakes that a command may have changed.
+    fn affected_services(
+        &self,
+        command: &Command,
+        outcome: &Outcome,
+        events: &[Event],
+    ) -> Vec<ServiceName> {
+        let rerouted = events.iter().filter_map(|event| match event {
             Event::RouteChanged(change) => Some(&change.service),
             _ => None,
         });
-        // Also a shift that changes no weight ends the analysis of a shipped release.
+
+        // Even a shift that changes no weight ends the analysis of a shipped release.
         let shifts = match command {
             Command::Shift(asked) => &asked.shifts[..],
             _ => &[],
         };
-        let changed = changed.chain(shifts.iter().map(|shift| &shift.service));
-        let mut rollouts =
-            Vec::from_iter(changed.flat_map(|service| self.rollouts.with_bakes(service)));
+        let shifted = shifts.iter().map(|shift| &shift.service);
+
+        let mut rollouts: Vec<_> = rerouted
+            .chain(shifted)
+            .flat_map(|service| self.rollouts.with_bakes(service))
+            .collect();
         if let Outcome::Rollout { rollout, .. } = outcome {
             rollouts.push(rollout);
         }
-        let canaries = rollouts.into_iter().flat_map(|rollout| &rollout.canaries);
-        let services = Vec::from_iter(canaries.map(|canary| canary.service.clone()));
-        for name in services {
-            let canary = self.canary_for_view(&name);
-            if self.service(&name).is_some_and(|own| own.canary != canary)
-                && let Some(service) = self.service_mut(&name)
-            {
-                (service.canary, service.revision) = (canary, at.revision());
-                events.extend(service.changed().filter(|event| !events.contains(event)));
-            }
-        }
+
+        rollouts
+            .into_iter()
+            .flat_map(|rollout| &rollout.canaries)
+            .map(|canary| canary.service.clone())
+            .collect()
     }
 
     pub(crate) fn canary_for_view(&self, service: &ServiceName) -> Option<GroupName> {

@@ -14,18 +14,23 @@ impl Registry {
         at: Position,
         asked: &MoveRollout,
     ) -> Result<Done, Rejection> {
-        let current = self.rollouts.get(asked.id);
-        let current = current.ok_or(RolloutRefusal::Unknown(asked.id))?;
+        let current = self
+            .rollouts
+            .get(asked.id)
+            .ok_or(RolloutRefusal::Unknown(asked.id))?;
+
         // A deposed leader has not seen the latest calls. An operator's request wins over a move
         // that was decided before it.
         if asked.term != at.term || asked.from != current.revision {
             return Err(RolloutRefusal::Changed.into());
         }
+
         let mut rollout = Rollout::clone(current);
         let finding = asked.finding.clone();
         let change = &rollout.own_change(&reason(&rollout, asked), asked.at_ms);
         let is_baking = rollout.is_live() && rollout.is_bake();
         let is_running = rollout.is_live() && rollout.state != State::Paused;
+
         let done = match asked.to {
             Move::Stay if rollout.is_open() => self.no_change(at),
             Move::Pass if is_baking => {
@@ -45,8 +50,13 @@ impl Registry {
             Move::Hold if rollout.can_step_back => {
                 let before = std::mem::replace(&mut rollout.finding, finding);
                 if before.cause != rollout.finding.cause {
-                    let (kind, message) = (NotificationKind::Held, &asked.finding.message);
-                    rollout.add_notification(kind, message, at.revision(), asked.at_ms);
+                    let message = &asked.finding.message;
+                    rollout.add_notification(
+                        NotificationKind::Held,
+                        message,
+                        at.revision(),
+                        asked.at_ms,
+                    );
                 }
                 self.no_change(at)
             }
@@ -73,6 +83,7 @@ impl Registry {
             }
             Move::TryRollBack if is_running && rollout.step > Some(0) => {
                 self.check_roll_back(&rollout)?;
+
                 // If the trial fails, the canary must get no more calls than it has now.
                 rollout.stepped_back_from = None;
                 let forced = Change {
@@ -99,6 +110,7 @@ impl Registry {
             }
             _ => return Err(RolloutRefusal::Changed.into()),
         };
+
         if asked.to == Move::Warn {
             let kind = match asked.finding.cause {
                 Cause::ControlWorse => NotificationKind::ControlWorse,
@@ -106,6 +118,7 @@ impl Registry {
             };
             rollout.add_notification(kind, &asked.finding.message, at.revision(), asked.at_ms);
         }
+
         rollout.checkpoint = asked.checkpoint.clone();
         Ok(self.finish(at, rollout, done))
     }
@@ -118,10 +131,12 @@ impl Registry {
         finding: Finding,
         change: &Change,
     ) -> Result<Done<Routed>, Rejection> {
-        let checked = self.check_step(rollout, step);
-        checked.map_err(|finding| RolloutRefusal::NotReady(finding.message))?;
+        self.check_step(rollout, step)
+            .map_err(|finding| RolloutRefusal::NotReady(finding.message))?;
+
         let done = self.go_to_step(at, rollout, step, change)?;
         rollout.finding = finding;
+
         // A promotion does not set this, because it overrules the analysis.
         rollout.can_step_back = rollout.state == State::Done && self.keeps_controls(rollout);
         Ok(done)
@@ -136,6 +151,7 @@ impl Rollout {
         while !reason.is_char_boundary(end) {
             end -= 1;
         }
+
         Change {
             author: Author {
                 actor: Actor::parse(&format!("rollout {}", self.id)).unwrap_or_default(),

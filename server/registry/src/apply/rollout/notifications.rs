@@ -10,7 +10,7 @@ use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Cause, Notification, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
 
-/// Without a webhook, no notification is ever confirmed.
+/// Limits the notifications of a rollout, because none is ever confirmed without a webhook.
 const NOTIFICATIONS_MAX: usize = 32;
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
@@ -25,9 +25,11 @@ impl Registry {
         rollout
             .notifications
             .retain(|notification| notification.revision > asked.revision);
-        // It keeps its revision, so a move that is on its way stays valid.
+
+        // The rollout keeps its revision, so a move that the leader has proposed stays valid.
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
+
         Ok(self.no_change(at).map(|routed| Outcome::Rollout {
             rollout,
             joined: false,
@@ -59,6 +61,7 @@ impl Rollout {
             (_, State::Done) => NotificationKind::Shipped,
             _ => return,
         };
+
         let message = self.finding.message.clone();
         self.add_notification(kind, &message, self.revision, self.changed_at_ms);
     }

@@ -20,12 +20,13 @@ impl Registry {
     /// would otherwise undo the release before. The same holds after the rollout was rolled back,
     /// until the route changes again: the operator was only later than the rollout.
     pub(crate) fn rollback_target<'a>(&self, asked: &'a RollbackTarget) -> Cow<'a, RollbackTarget> {
-        let newest = self.rollouts.of(&asked.service).next();
+        let newest = self.rollouts.without_bakes(&asked.service).next();
         let meant = newest.filter(|rollout| {
             rollout.is_live()
-                || rollout.state == State::RolledBack
-                    && self.newest_route([&asked.service]) <= rollout.revision
+                || (rollout.state == State::RolledBack
+                    && self.newest_route([&asked.service]) <= rollout.revision)
         });
+
         let canary = meant.and_then(|rollout| rollout.canary(&asked.service));
         match (canary, &asked.undo) {
             (Some(canary), Undo::Group(None)) => Cow::Owned(RollbackTarget {
@@ -51,9 +52,12 @@ impl Registry {
                 done.outcome.warnings.extend(warnings);
                 continue;
             };
+
             let is_named = |canary: &&Canary| {
-                let mut targets = asked.targets.iter();
-                targets.any(|target| target.service == canary.service)
+                asked
+                    .targets
+                    .iter()
+                    .any(|target| target.service == canary.service)
             };
             for canary in rollout.canaries.iter().filter(|canary| !is_named(canary)) {
                 match self.plan_roll_back(canary, change.force) {
@@ -66,11 +70,14 @@ impl Registry {
             if !done.outcome.changes.is_empty() {
                 rollout.route_revision = at.revision();
             }
+
             let finding = by_operator("rolled back", change);
+
             let warnings = &mut done.outcome.warnings;
             warnings.push(format!("this ends the rollout of {}", target.service).into());
-            warnings.extend(self.not_judged(&rollout));
-            let is_complete = self.not_judged(&rollout).is_empty();
+            warnings.extend(self.unjudged_warnings(&rollout));
+
+            let is_complete = self.unjudged_warnings(&rollout).is_empty();
             self.end(at, rollout, is_complete, finding, change);
         }
     }
@@ -83,20 +90,25 @@ impl Registry {
         target: &RollbackTarget,
         routed: &Routed,
     ) -> Vec<Notice> {
-        let newest = self.rollouts.of(&target.service).next();
-        let is_affected = |rollout: &&Arc<Rollout>| {
-            let canary = rollout.canary(&target.service);
-            let is_undone = rollout.state == State::Done
-                && canary.is_some_and(|canary| self.is_rolled_back(canary));
-            (rollout.is_live() || is_undone) && rollout.revision != at.revision()
+        let has_changed = routed
+            .changes
+            .iter()
+            .any(|change| change.service == target.service && change.changes_weights());
+        if !has_changed {
+            return Vec::new();
+        }
+        let Some(rollout) = self.rollouts.without_bakes(&target.service).next() else {
+            return Vec::new();
         };
-        let mut changes = routed.changes.iter();
-        let has_changed =
-            changes.any(|change| change.service == target.service && change.changes_weights());
-        let rollout = newest.filter(|_| has_changed).filter(is_affected);
-        rollout
-            .map(|rollout| self.not_judged(rollout))
-            .unwrap_or_default()
+
+        let canary = rollout.canary(&target.service);
+        let is_undone = rollout.state == State::Done
+            && canary.is_some_and(|canary| self.is_rolled_back(canary));
+        if (rollout.is_live() || is_undone) && rollout.revision != at.revision() {
+            self.unjudged_warnings(rollout)
+        } else {
+            Vec::new()
+        }
     }
 
     /// The live rollout whose canary lost its calls by this rollback.
@@ -113,23 +125,27 @@ impl Registry {
     pub(crate) fn end_switched(&mut self, at: Position, asked: &Shift, done: &mut Done<Routed>) {
         for shift in &asked.shifts {
             // A step back must not undo an operator's choice, even one that changed no weight.
-            let newest = self.rollouts.of(&shift.service).next();
+            let newest = self.rollouts.without_bakes(&shift.service).next();
             if let Some(shipped) = newest.filter(|rollout| rollout.can_step_back) {
                 let mut shipped = Rollout::clone(shipped);
                 shipped.can_step_back = false;
                 self.rollouts.store(Arc::new(shipped));
             }
-            let (Target::SwitchTo(group), Some(live)) =
-                (&shift.target, self.rollouts.live(&shift.service))
-            else {
+
+            let Target::SwitchTo(group) = &shift.target else {
                 continue;
             };
+            let Some(live) = self.rollouts.live(&shift.service) else {
+                continue;
+            };
+
             let rollout = Rollout::clone(live);
             let verb = format!("{} was switched to {group}", shift.service);
             let finding = by_operator(&verb, &asked.change);
+
             let warnings = &mut done.outcome.warnings;
             warnings.push(format!("this ends the rollout of {}", shift.service).into());
-            warnings.extend(self.not_judged(&rollout));
+            warnings.extend(self.unjudged_warnings(&rollout));
             self.end(at, rollout, false, finding, &asked.change);
         }
     }
@@ -157,19 +173,29 @@ impl Registry {
         let message = format!("{change} set {} to {}", change.service, shares(weights));
         self.interrupt_bake(at, &change.service, &message, Some(change.at_ms));
 
-        let rollouts: Vec<_> = self.rollouts.of(&change.service).cloned().collect();
+        let rollouts: Vec<_> = self
+            .rollouts
+            .without_bakes(&change.service)
+            .cloned()
+            .collect();
         for (age, rollout) in rollouts.iter().enumerate() {
-            let canary = rollout.canary(&change.service);
-            let Some(canary) = canary.filter(|_| rollout.revision != at.revision()) else {
+            if rollout.revision == at.revision() {
+                continue;
+            }
+            let Some(canary) = rollout.canary(&change.service) else {
                 continue;
             };
+
             let is_undone = age == 0 && rollout.state == State::Done && self.is_rolled_back(canary);
             let uses_control = canary.controls.iter().any(|group| weights.get(group) > 0);
             let mut changed = Rollout::clone(rollout);
+
             if rollout.is_live() || is_undone {
                 let finding = Finding::new(Cause::Operator, &message);
-                let mut canaries = rollout.canaries.iter();
-                let is_complete = canaries.all(|canary| self.is_rolled_back(canary));
+                let is_complete = rollout
+                    .canaries
+                    .iter()
+                    .all(|canary| self.is_rolled_back(canary));
                 changed.route_revision = at.revision();
                 let time = rollout.own_change("", change.at_ms);
                 self.end(at, changed, is_complete, finding, &time);
@@ -189,6 +215,7 @@ impl Registry {
             let mut rollout = Rollout::clone(&rollout);
             rollout.awaits_teardown = false;
             rollout.can_step_back = false;
+
             if rollout.is_bake() {
                 rollout.state = State::Inconclusive;
                 let message = "the registry was restored from a snapshot";
@@ -199,6 +226,7 @@ impl Registry {
                 rollout.state = State::Paused;
                 rollout.finding = Finding::new(Cause::Restored, message);
             }
+
             self.store(at, rollout);
         }
     }
@@ -227,18 +255,20 @@ impl Registry {
     }
 
     /// Warnings about the canaries that keep calls when their rollout ends early.
-    fn not_judged(&self, rollout: &Rollout) -> Vec<Notice> {
+    fn unjudged_warnings(&self, rollout: &Rollout) -> Vec<Notice> {
         let warning = |canary: &Canary| {
             let Canary { service, group, .. } = canary;
             let weight = self.canary_weight(canary);
-            (weight > 0).then(|| {
-                let text = format!(
-                    "{group} of service {service} keeps {}% of the calls, and is not judged any more",
-                    percent(weight)
-                );
-                let rollback = NextStep::new("To take it back", Verb::Rollback);
-                Notice::new(text, rollback.service(service).target(group))
-            })
+            if weight == 0 {
+                return None;
+            }
+
+            let text = format!(
+                "{group} of service {service} keeps {}% of the calls, and is not judged any more",
+                percent(weight)
+            );
+            let rollback = NextStep::new("To take it back", Verb::Rollback);
+            Some(Notice::new(text, rollback.service(service).target(group)))
         };
         rollout.canaries.iter().filter_map(warning).collect()
     }

@@ -1,7 +1,7 @@
 //! Records the instances that end without a drain while their rollout is judged.
 //!
 //! An instance has ended if its supervisor or its source says so, if another process registers its
-//! id, or if it becomes SUSPECT. In the last case the same process may return. Then it has not.
+//! id, or if it becomes SUSPECT. If a SUSPECT process returns, its record is removed.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::model::name::{InstanceId, ServiceName};
 use crate::model::rollout::{Canary, Exit, Restart, Rollout};
 use crate::model::state::Registry;
 
-/// Several times what a rollback needs.
+/// The number of restarts that a canary stores. It is several times what a rollback needs.
 const RESTARTS_MAX: usize = 128;
 
 impl Registry {
@@ -28,23 +28,28 @@ impl Registry {
 
     /// Records that the process of a SUSPECT instance still runs.
     pub(crate) fn forget_restart(&mut self, service: &ServiceName, id: &InstanceId) {
-        let last = self.judged_canary(service).and_then(|(_, canary)| {
-            let last = canary
-                .restarts
-                .iter()
-                .rposition(|restart| restart.instance == *id)?;
-            canary.restarts[last].exit.code.is_none().then_some(last)
-        });
-        if let Some(last) = last {
+        let Some((_, canary)) = self.judged_canary(service) else {
+            return;
+        };
+
+        let last = canary
+            .restarts
+            .iter()
+            .rposition(|restart| restart.instance == *id);
+        if let Some(last) = last
+            && canary.restarts[last].exit.code.is_none()
+        {
             self.edit_restarts(service, |restarts| drop(restarts.remove(last)));
         }
     }
 
-    /// Call it before an instance with this id is added.
+    /// Records a restart if a new process takes over an id, and forgets one if the old process
+    /// returns. It must run before the instance with this id is added.
     pub(crate) fn record_registration(&mut self, asked: &Register, id: &InstanceId) {
         if self.judged_canary(&asked.service).is_none() {
             return;
         }
+
         let before = self
             .service(&asked.service)
             .and_then(|service| service.instance(id));
@@ -68,10 +73,12 @@ impl Registry {
         service: &ServiceName,
         instance: &SyncedInstance,
     ) -> Option<Exit> {
-        let exit = instance
-            .last_exit
-            .filter(|_| instance.status != Status::Draining)?;
-        Some(self.new_restart(service, &instance.id, exit)?.exit)
+        if instance.status == Status::Draining {
+            return None;
+        }
+
+        let restart = self.new_restart(service, &instance.id, instance.last_exit?)?;
+        Some(restart.exit)
     }
 
     fn new_restart(&self, service: &ServiceName, id: &InstanceId, exit: Exit) -> Option<Restart> {
@@ -83,6 +90,7 @@ impl Registry {
             is_of_canary: *instance.group() == canary.group,
             exit,
         };
+
         // A source repeats the last end of each instance, also one that was dropped here.
         let since_ms = match canary.restarts.first() {
             Some(oldest) if canary.restarts.len() >= RESTARTS_MAX => {
@@ -90,6 +98,7 @@ impl Registry {
             }
             _ => rollout.started_at_ms,
         };
+
         let is_new = exit.at_ms >= since_ms
             && instance.suspect_since().is_none()
             && !canary.restarts.contains(&restart);
@@ -104,12 +113,11 @@ impl Registry {
 
     /// The rollout keeps its revision. Otherwise a crash loop could outdate each move.
     fn edit_restarts(&mut self, service: &ServiceName, edit: impl FnOnce(&mut Vec<Restart>)) {
-        let Some(mut rollout) = self
-            .judged_canary(service)
-            .map(|(rollout, _)| rollout.clone())
-        else {
+        let Some((rollout, _)) = self.judged_canary(service) else {
             return;
         };
+
+        let mut rollout = rollout.clone();
         if let Some(canary) = rollout
             .canaries
             .iter_mut()

@@ -32,9 +32,11 @@ impl Registry {
             return self.start_bake(at, asked);
         }
 
-        let request = (asked.canaries.iter())
-            .map(|canary| (&canary.service, Asked::StartRollout(canary.group.clone())));
-        let request: Vec<_> = request.collect();
+        let request: Vec<_> = asked
+            .canaries
+            .iter()
+            .map(|canary| (&canary.service, Asked::StartRollout(canary.group.clone())))
+            .collect();
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
             let rollout = registry.rollout_at(names[0], earlier.revision)?;
             Ok(Outcome::Rollout {
@@ -43,6 +45,7 @@ impl Registry {
                 routed: registry.repeated(&names, earlier),
             })
         };
+
         self.answer_once(at, &asked.change, &request, repeat, |registry| {
             let is_replaced = |rollout: &Rollout| {
                 asked.replace && rollout.is_live() && rollout.plan != asked.plan
@@ -55,7 +58,8 @@ impl Registry {
                     routed,
                 }));
             }
-            // A start can fail after it has rolled back other rollouts.
+
+            // A start can fail after it has rolled back other rollouts, so it works on a copy.
             let mut changed = registry.clone();
             let done = changed.start(at, asked)?;
             *registry = changed;
@@ -65,20 +69,28 @@ impl Registry {
 
     /// The rollout that has all these canaries, if it is live or its result is still in effect.
     fn joinable(&self, asked: &[NewCanary]) -> Option<Arc<Rollout>> {
-        let newest = self.rollouts.of(&asked.first()?.service).next()?;
-        let is_in_it = |asked: &NewCanary| {
+        let newest = self
+            .rollouts
+            .without_bakes(&asked.first()?.service)
+            .next()?;
+        let is_included = |asked: &NewCanary| {
             newest.canary(&asked.service).is_some_and(|canary| {
                 let is_done = newest.state == State::Done && self.canary_weight(canary) == WHOLE;
                 canary.group == asked.group && (newest.is_live() || is_done)
             })
         };
-        asked.iter().all(is_in_it).then(|| Arc::clone(newest))
+        asked.iter().all(is_included).then(|| Arc::clone(newest))
     }
 
     fn start(&mut self, at: Position, asked: &StartRollout) -> Result<Done, Rejection> {
         let change = &asked.change;
-        let retried = asked.canaries.iter().filter(|_| change.retry);
-        let returned = Vec::from_iter(retried.filter_map(|canary| self.end_teardown(at, canary)));
+        let mut teardown_events = Vec::new();
+        if change.retry {
+            for canary in &asked.canaries {
+                teardown_events.extend(self.end_teardown(at, canary));
+            }
+        }
+
         for canary in &asked.canaries {
             let (service, _) = self.current(&canary.service, None)?;
             check_groups(
@@ -87,15 +99,17 @@ impl Registry {
                 change.retry,
             )?;
         }
+
         let mut done = self.replace_rollouts(at, asked)?;
         self.check_room_for_rollout()?;
 
-        let canaries = asked
+        let mut canaries = asked
             .canaries
             .iter()
-            .map(|asked| self.canary(asked, change.at_ms));
-        let mut canaries = canaries.collect::<Result<Vec<_>, _>>()?;
+            .map(|asked| self.canary(asked, change.at_ms))
+            .collect::<Result<Vec<_>, _>>()?;
         canaries.sort_by(|one, other| one.service.cmp(&other.service));
+
         for canary in &canaries {
             self.interrupt_bake(
                 at,
@@ -114,7 +128,8 @@ impl Registry {
             Ok(()) if !done.outcome.changes.is_empty() => {}
             Ok(()) => done.append(self.go_to_step(at, &mut rollout, 0, change)?),
         }
-        for event in returned {
+
+        for event in teardown_events {
             if !done.events.contains(&event) {
                 done.events.push(event);
             }
@@ -134,7 +149,7 @@ impl Registry {
         })
     }
 
-    /// After a revert, the Pods of a torn-down group can still run.
+    /// Ends the teardown of a canary. After a revert, the Pods of a torn-down group can still run.
     fn end_teardown(&mut self, at: Position, canary: &NewCanary) -> Option<Event> {
         let service = self.service_mut(&canary.service)?;
         *service = service.without_teardown(&[&canary.group])?;
@@ -150,10 +165,16 @@ impl Registry {
     ) -> Result<Done<Routed>, Rejection> {
         let mut done = self.no_change(at);
         for NewCanary { service, .. } in &asked.canaries {
-            if let Some(canary) = self.live_canary(service).filter(|_| !asked.replace) {
-                let (service, canary) = (service.clone(), canary.group.clone());
-                return Err(RolloutRefusal::Other { service, canary }.into());
+            if !asked.replace
+                && let Some(canary) = self.live_canary(service)
+            {
+                let refusal = RolloutRefusal::Other {
+                    service: service.clone(),
+                    canary: canary.group.clone(),
+                };
+                return Err(refusal.into());
             }
+
             if let Some(live) = self.rollouts.live(service) {
                 let mut live = Rollout::clone(live);
                 let finding = by_operator("replaced with another rollout", &asked.change);
@@ -172,20 +193,24 @@ impl Registry {
             let NewCanary { service, group } = asked.clone();
             return Err(RolloutRefusal::HasAllCalls { service, group }.into());
         }
-        // The first step would give most calls of this group to a release that was never judged.
+
+        // With a newer control, the first step would give most calls of this group to a release
+        // that was never judged.
         let number = |name| service.group(name).map(|group| group.release_number);
         let newer = controls
             .iter()
             .find(|name| number(name) > number(&asked.group));
-        if let Some(newer) = newer.filter(|_| route.weights.get(&asked.group) > 0) {
-            let (NewCanary { service, group }, newer) = (asked.clone(), newer.clone());
-            return Err(RolloutRefusal::NewerControl {
-                service,
-                group,
-                newer,
-            }
-            .into());
+        if let Some(newer) = newer
+            && route.weights.get(&asked.group) > 0
+        {
+            let refusal = RolloutRefusal::NewerControl {
+                service: asked.service.clone(),
+                group: asked.group.clone(),
+                newer: newer.clone(),
+            };
+            return Err(refusal.into());
         }
+
         let canary = Canary {
             service: asked.service.clone(),
             group: asked.group.clone(),
@@ -194,6 +219,7 @@ impl Registry {
             controls,
             restarts: Vec::new(),
         };
+
         // A group that has calls already may have no earlier route to return to.
         self.plan_roll_back(&canary, true)?;
         Ok(canary)

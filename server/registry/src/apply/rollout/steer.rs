@@ -24,6 +24,7 @@ impl Registry {
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
             let rollout = registry.rollout_at(&asked.service, earlier.revision)?;
             check_group(&rollout, asked)?;
+
             let names = rollout.canaries.iter().map(|canary| &canary.service);
             let routed = registry.repeated(&names.collect::<Vec<_>>(), earlier);
             Ok(Outcome::Rollout {
@@ -32,10 +33,12 @@ impl Registry {
                 routed,
             })
         };
+
         self.answer_once(at, &asked.change, &request, repeat, |registry| {
             let newest = registry.rollout_at(&asked.service, at.revision())?;
             registry.check_release(&newest, asked)?;
             check_conditions(&newest, asked)?;
+
             let mut rollout = Rollout::clone(&newest);
             let done = registry.steer(at, &mut rollout, asked)?;
             if let Some(output) = &asked.check_output {
@@ -55,6 +58,7 @@ impl Registry {
         asked: &SteerRollout,
     ) -> Result<(), RolloutRefusal> {
         let canary = check_group(rollout, asked)?;
+
         let is_named = asked.group.is_some() || asked.expected_id.is_some();
         // After a later change of the route, the operator may mean that change.
         let is_repeated = rollout.state == State::RolledBack
@@ -62,6 +66,7 @@ impl Registry {
         if asked.action != Action::Abort || is_named || rollout.is_live() || is_repeated {
             return Ok(());
         }
+
         let route = self
             .service(&asked.service)
             .and_then(|service| service.route());
@@ -80,7 +85,7 @@ impl Registry {
         service: &ServiceName,
         revision: Revision,
     ) -> Result<Arc<Rollout>, Rejection> {
-        let mut rollouts = self.rollouts.of(service);
+        let mut rollouts = self.rollouts.without_bakes(service);
         match rollouts.find(|rollout| rollout.id <= revision) {
             Some(rollout) => Ok(Arc::clone(rollout)),
             None if self.service(service).is_none() => Err(self.missing_route(service).into()),
@@ -134,13 +139,16 @@ impl Registry {
         change: &Change,
     ) -> Result<Done<Routed>, Rejection> {
         let from = percent(rollout.share());
-        // Otherwise the leader would undo the promotion at once.
+
+        // A promotion overrules the finding. Otherwise the leader would undo it at once.
         if rollout.state == State::Held || rollout.stepped_back_from.is_some() {
             rollout.is_service_overruled |= rollout.finding.cause == Cause::ServiceWorse;
             rollout.is_suspicion_overruled |= rollout.finding.cause == Cause::CanarySuspected;
         }
-        let done = self.go_to_step(at, rollout, step, change);
-        let done = done.map_err(without_min_ready)?;
+
+        let done = self
+            .go_to_step(at, rollout, step, change)
+            .map_err(without_min_ready)?;
         if rollout.state == State::Done {
             let verb = format!("promoted from {from}% to all calls, without a verdict,");
             rollout.finding = by_operator(&verb, change);
@@ -162,8 +170,9 @@ fn check_group<'a>(
     rollout: &'a Rollout,
     asked: &SteerRollout,
 ) -> Result<&'a Canary, RolloutRefusal> {
-    let canary = rollout.canary(&asked.service);
-    let canary = canary.ok_or(RolloutRefusal::Unknown(rollout.id))?;
+    let canary = rollout
+        .canary(&asked.service)
+        .ok_or(RolloutRefusal::Unknown(rollout.id))?;
     match &asked.group {
         Some(named) if *named != canary.group => Err(RolloutRefusal::OtherCanary {
             service: asked.service.clone(),
@@ -202,6 +211,7 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRefusal {
         }
         _ => NextStep::new("To see the weights", Verb::Status),
     };
+
     RolloutRefusal::WrongState {
         service: service.clone(),
         canary: canary.group.clone(),

@@ -20,15 +20,19 @@ impl Registry {
         let mut remove: Vec<InstanceId> = Vec::new();
         if let Some(service) = self.service(&complete.service) {
             let ids: BTreeSet<&InstanceId> = put.iter().map(|instance| &instance.id).collect();
-            let own = service.instances();
-            let own = own.filter(|instance| instance.is_of_source(&complete.source));
-            let gone = own.map(|instance| instance.id());
-            remove.extend(gone.filter(|id| !ids.contains(id)).cloned());
+            let gone = service
+                .instances()
+                .filter(|instance| instance.is_of_source(&complete.source))
+                .map(|instance| instance.id())
+                .filter(|id| !ids.contains(id));
+            remove.extend(gone.cloned());
+
             put.retain(|instance| {
                 !complete.is_registered(service, instance)
                     || self.new_exit(service.name(), instance).is_some()
             });
         }
+
         complete.remove.clear();
         let mut parts = Parts {
             current: complete,
@@ -41,6 +45,7 @@ impl Registry {
         for id in remove {
             parts.with_room(ID_BYTES_MAX).remove.push(id);
         }
+
         parts.full.push(parts.current);
         parts.full
     }
@@ -61,6 +66,7 @@ impl Parts {
             self.current.remove.clear();
             self.bytes = 0;
         }
+
         self.bytes += bytes;
         &mut self.current
     }
@@ -68,10 +74,11 @@ impl Parts {
 
 /// Moves the oldest READY instance of each group to the front, behind the oldest instance. The
 /// first command then has all groups, and decides about the route as one large command would.
-fn with_each_group_first(all: Vec<SyncedInstance>) -> impl Iterator<Item = SyncedInstance> {
+fn with_each_group_first(instances: Vec<SyncedInstance>) -> impl Iterator<Item = SyncedInstance> {
     let mut seen = BTreeSet::new();
-    let (mut first, mut rest) = (Vec::new(), Vec::new());
-    for instance in all {
+    let mut first = Vec::new();
+    let mut rest = Vec::new();
+    for instance in instances {
         let is_first = instance.status == Status::Ready
             && seen.insert((instance.namespace.clone(), instance.group.clone()));
         if is_first || first.is_empty() {
@@ -91,8 +98,12 @@ fn bytes(instance: &SyncedInstance) -> usize {
         instance.zone.as_str(),
         instance.namespace.as_str(),
         instance.workload.as_str(),
-        (instance.tls_identity.as_ref()).map_or("", |identity| identity.as_str()),
+        instance
+            .tls_identity
+            .as_ref()
+            .map_or("", |identity| identity.as_str()),
     ];
+
     // Each text has a tag and a length.
     let framing = 8 * (texts.len() + instance.metadata.iter().count());
     framing + instance.metadata.bytes() + texts.map(str::len).iter().sum::<usize>()

@@ -86,7 +86,7 @@ pub struct AllowSource {
 /// Removes all instances of a source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoveSource {
-    /// Only those of this namespace.
+    /// If set, only the instances of this namespace are removed.
     pub namespace: Option<Namespace>,
     /// The source.
     pub source: SourceName,

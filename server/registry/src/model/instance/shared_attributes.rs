@@ -61,9 +61,15 @@ impl SharedAttributes {
             registered_by,
             origin,
         } = other;
-        (&self.zone, &self.group, &self.ttl, &self.capacity) == (zone, group, ttl, capacity)
-            && (&self.tls_identity, &self.may_take_address) == (tls_identity, may_take_address)
-            && (&self.registered_by, &self.origin) == (registered_by, origin)
+
+        self.zone == *zone
+            && self.group == *group
+            && self.ttl == *ttl
+            && self.capacity == *capacity
+            && self.tls_identity == *tls_identity
+            && self.may_take_address == *may_take_address
+            && self.registered_by == *registered_by
+            && self.origin == *origin
     }
 }
 
@@ -71,26 +77,32 @@ impl SharedAttributes {
 
 impl Attributes {
     /// The attributes of a new instance. They share as much as possible with one of `neighbors`.
-    pub(crate) fn sharing(mut all: SharedAttributes, neighbors: &[Arc<Instance>]) -> Self {
-        let known = neighbors.iter().find_map(|neighbor| {
-            let shared = Some(&neighbor.attributes.shared).filter(|shared| shared.is_like(&all))?;
-            Some(Self {
-                own_metadata: all.metadata.without(&shared.metadata)?,
-                shared: Arc::clone(shared),
-            })
-        });
-        if let Some(known) = known {
-            return known;
+    pub(crate) fn sharing(mut attributes: SharedAttributes, neighbors: &[Arc<Instance>]) -> Self {
+        for neighbor in neighbors {
+            let shared = &neighbor.attributes.shared;
+            if shared.is_like(&attributes)
+                && let Some(own_metadata) = attributes.metadata.without(&shared.metadata)
+            {
+                return Self {
+                    shared: Arc::clone(shared),
+                    own_metadata,
+                };
+            }
         }
+
         // The pairs that two instances of a release have in common are usually those of all.
         let mut own_metadata = Metadata::default();
-        if let Some(neighbor) = neighbors.iter().find(|other| *other.group() == all.group) {
-            let common = all.metadata.intersection(&neighbor.metadata());
-            own_metadata = all.metadata.without(&common).unwrap_or_default();
-            all.metadata = common;
+        if let Some(neighbor) = neighbors
+            .iter()
+            .find(|other| *other.group() == attributes.group)
+        {
+            let common = attributes.metadata.intersection(&neighbor.metadata());
+            own_metadata = attributes.metadata.without(&common).unwrap_or_default();
+            attributes.metadata = common;
         }
+
         Self {
-            shared: Arc::new(all),
+            shared: Arc::new(attributes),
             own_metadata,
         }
     }
@@ -99,8 +111,8 @@ impl Attributes {
         self.shared.metadata.union(&self.own_metadata)
     }
 
-    /// Whether these are the attributes `all`.
-    pub(crate) fn matches(&self, all: &SharedAttributes) -> bool {
-        self.shared.is_like(all) && self.metadata() == all.metadata
+    /// Whether the shared and the own part together equal `attributes`.
+    pub(crate) fn matches(&self, attributes: &SharedAttributes) -> bool {
+        self.shared.is_like(attributes) && self.metadata() == attributes.metadata
     }
 }

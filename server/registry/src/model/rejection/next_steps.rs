@@ -96,50 +96,42 @@ impl NoWayBack {
 
 impl RolloutRefusal {
     fn next_steps(&self) -> Vec<NextStep> {
-        let of_service = |purpose: &str, verb, service: &ServiceName| {
+        let step = |purpose: &str, verb, service: &ServiceName| {
             NextStep::new(purpose, verb).service(service)
         };
         let take_back = |service, group: &GroupName| {
-            of_service(&format!("To take {group} back"), Verb::Rollback, service).target(group)
+            step(&format!("To take {group} back"), Verb::Rollback, service).target(group)
         };
 
         match self {
             Self::Live { service, canary } => vec![
-                of_service("To go on faster", Verb::Promote, service).target(canary),
-                of_service("To go back", Verb::Abort, service).target(canary),
+                step("To go on faster", Verb::Promote, service).target(canary),
+                step("To go back", Verb::Abort, service).target(canary),
             ],
             Self::Other { service, canary } => {
-                vec![of_service("To wait for it", Verb::AwaitRollout, service).target(canary)]
+                vec![step("To wait for it", Verb::AwaitRollout, service).target(canary)]
             }
             Self::RaisesCanary { service, canary } => vec![take_back(service, canary)],
             Self::OtherCanary { service, named, .. } => vec![take_back(service, named)],
             Self::NoneLive { service, .. } => {
-                vec![of_service(
-                    "To take a release back",
-                    Verb::Rollback,
-                    service,
-                )]
+                vec![step("To take a release back", Verb::Rollback, service)]
             }
             Self::HasAllCalls { service, .. } => {
-                vec![of_service("To list the groups", Verb::Status, service)]
+                vec![step("To list the groups", Verb::Status, service)]
             }
             Self::HasNoCalls { service, group } => {
-                vec![of_service("To give it calls", Verb::Canary, service).target(group)]
+                vec![step("To give it calls", Verb::Canary, service).target(group)]
             }
             Self::Judged(service) => {
-                vec![of_service(
-                    "To see its verdict",
-                    Verb::RolloutStatus,
-                    service,
-                )]
+                vec![step("To see its verdict", Verb::RolloutStatus, service)]
             }
             Self::NewerControl { service, .. } => {
                 let purpose = "First give all calls to the release that works";
-                vec![of_service(purpose, Verb::Switch, service)]
+                vec![step(purpose, Verb::Switch, service)]
             }
             Self::NoneOfService(service) => vec![
-                of_service("To take a release back", Verb::Rollback, service),
-                of_service("To start a rollout", Verb::StartRollout, service),
+                step("To take a release back", Verb::Rollback, service),
+                step("To start a rollout", Verb::StartRollout, service),
             ],
             Self::Unknown(_) | Self::Changed => {
                 vec![NextStep::new("To list the rollouts", Verb::ListRollouts)]

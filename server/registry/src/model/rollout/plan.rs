@@ -101,8 +101,10 @@ impl Plan {
 
     /// The index of the bake.
     pub fn bake_step(&self) -> u32 {
-        let mut steps = self.steps.iter();
-        let bake = steps.rposition(|share| *share <= BAKE_SHARE_MAX);
+        let bake = self
+            .steps
+            .iter()
+            .rposition(|share| *share <= BAKE_SHARE_MAX);
         bake.unwrap_or_default() as u32
     }
 
@@ -120,26 +122,32 @@ impl Plan {
         if !self.keeps_weights {
             self.check_steps()?;
         }
-        let mut pauses = self.pause_at.iter().enumerate();
-        let is_wrong = |(index, share): &(usize, &u32)| {
-            !self.steps.contains(share) || self.pause_at[..*index].contains(share)
-        };
-        if let Some((_, share)) = pauses.find(is_wrong) {
-            let rule = format!(
-                "must name each of these steps at most once: {}",
-                self.list()
-            );
-            return Err(Invalid::new("pause_at", as_percent(*share), rule));
-        }
+        self.check_pauses()?;
+
         if self.queries.len() > QUERIES_MAX {
             let rule = format!("must be at most {QUERIES_MAX}");
             return Err(Invalid::new("queries", self.queries.len(), rule));
         }
+
         check_time("step_time", self.step_seconds, 1)?;
         check_time("bake", self.bake_seconds, 1)?;
         check_time("check_timeout", self.check_timeout_seconds, 1)?;
         if let Some(seconds) = self.teardown_after_seconds {
             check_time("teardown_after", seconds, 30)?;
+        }
+        Ok(())
+    }
+
+    fn check_pauses(&self) -> Result<(), Invalid> {
+        for (index, share) in self.pause_at.iter().enumerate() {
+            let is_repeated = self.pause_at[..index].contains(share);
+            if is_repeated || !self.steps.contains(share) {
+                let rule = format!(
+                    "must name each of these steps at most once: {}",
+                    self.steps_as_text()
+                );
+                return Err(Invalid::new("pause_at", as_percent(*share), rule));
+            }
         }
         Ok(())
     }
@@ -150,6 +158,7 @@ impl Plan {
             let value = format_args!("{} steps", steps.len());
             return Err(Invalid::new("steps", value, "must be 1 to 20 steps"));
         }
+
         let rule = if !steps.iter().all(|share| (1..WHOLE).contains(share)) {
             "must be above 0% and below 100%: the canary gets all calls after the last step"
         } else if !steps.is_sorted_by(|earlier, later| earlier < later) {
@@ -159,10 +168,10 @@ impl Plan {
         } else {
             return Ok(());
         };
-        Err(Invalid::new("steps", self.list(), rule))
+        Err(Invalid::new("steps", self.steps_as_text(), rule))
     }
 
-    fn list(&self) -> String {
+    fn steps_as_text(&self) -> String {
         let steps: Vec<String> = self.steps.iter().copied().map(as_percent).collect();
         steps.join(",")
     }

@@ -21,6 +21,15 @@ pub(crate) struct LastRaise {
     pub(crate) undone_by: Option<Arc<RouteChange>>,
 }
 
+/// Facts about the groups whose weight a change raises from 0.
+#[derive(Default)]
+struct RaisedGroups {
+    /// Whether one of them counts as a new release.
+    has_new: bool,
+    /// Whether the change is a rollback, and gives weight to a group that was rolled back.
+    undoes_rollback: bool,
+}
+
 impl Service {
     /// The groups that had weight when `group` last got its weight. A rollback returns to them.
     pub fn replaced_by(&self, group: &GroupName) -> impl Iterator<Item = &GroupName> + use<'_> {
@@ -50,59 +59,80 @@ impl Service {
 
     /// The groups with weight, from the oldest release to the newest.
     pub(crate) fn release_order(&self, route: &Route) -> Vec<GroupName> {
-        let mut groups = Vec::from_iter(route.bucket_order.iter().rev().cloned());
+        let mut groups: Vec<GroupName> = route.bucket_order.iter().rev().cloned().collect();
         groups.sort_by_key(|name| self.group(name).map(|group| group.release_number));
         groups
     }
 
     /// Records what later rollbacks need to know about a change of the route.
     pub(crate) fn note_raise(&mut self, change: &Arc<RouteChange>) {
-        let is_rollback = change.kind == ChangeKind::Rollback;
-        let before = change.before.iter().flat_map(|route| route.weights.iter());
-        let before = before.filter_map(|(name, _)| Some(self.groups.get(name)?.created));
-        let oldest_before = before.min();
-        let release_number = self.next_release_number();
-        let mut has_new = false;
-        let mut undoes_rollback = false;
-        for name in change.raised() {
-            if let Some(group) = self.groups.get_mut(name) {
-                // An operator may return from a bad release to an older one, even if the older one
-                // was taken back in the meantime.
-                let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
-                let is_known_good = group.was_replaced && is_older;
-                let is_new = !group.had_weight || (group.was_undone && !is_known_good);
-                has_new |= is_new;
-                if is_new && !is_rollback {
-                    group.release_number = release_number;
-                }
-                group.was_undone = false;
-                undoes_rollback |= is_rollback && group.rolled_back_by.is_some();
-                if !is_rollback {
-                    group.raise = Some(Arc::clone(change));
-                    group.were_others_changed = false;
-                }
-            }
-        }
-        for name in change.emptied() {
-            let last = self.last_raise.as_ref();
-            let is_last =
-                last.is_some_and(|last| last.change.raised().any(|raised| raised == name));
-            if let Some(group) = self.groups.get_mut(name) {
-                group.was_undone = (is_rollback && !undoes_rollback) || (is_last && !has_new);
-                group.was_replaced |= !group.was_undone;
-            }
-        }
+        let raised = self.note_raised_groups(change);
+        self.note_emptied_groups(change, &raised);
         self.note_changes_of_others(change);
-        if !is_rollback && change.raised().next().is_some() {
+
+        if change.kind != ChangeKind::Rollback && change.raised().next().is_some() {
             self.last_raise = Some(LastRaise {
                 change: Arc::clone(change),
-                is_return: !has_new,
+                is_return: !raised.has_new,
                 undone_by: None,
             });
         } else if let Some(last) = &mut self.last_raise {
-            let has_none = |name| change.after.weights.get(name) == 0;
+            let has_no_weight = |name| change.after.weights.get(name) == 0;
             let undone_by = last.undone_by.take().unwrap_or_else(|| Arc::clone(change));
-            last.undone_by = last.change.raised().all(has_none).then_some(undone_by);
+            last.undone_by = last.change.raised().all(has_no_weight).then_some(undone_by);
+        }
+    }
+
+    /// Updates the groups whose weight the change raises from 0.
+    fn note_raised_groups(&mut self, change: &Arc<RouteChange>) -> RaisedGroups {
+        let is_rollback = change.kind == ChangeKind::Rollback;
+        let release_number = self.next_release_number();
+        let oldest_before = change
+            .before
+            .iter()
+            .flat_map(|route| route.weights.iter())
+            .filter_map(|(name, _)| Some(self.groups.get(name)?.created))
+            .min();
+
+        let mut raised = RaisedGroups::default();
+        for name in change.raised() {
+            let Some(group) = self.groups.get_mut(name) else {
+                continue;
+            };
+
+            // An operator may return from a bad release to an older one, even if the older one was
+            // taken back in the meantime.
+            let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
+            let is_known_good = group.was_replaced && is_older;
+            let is_new = !group.had_weight || (group.was_undone && !is_known_good);
+            raised.has_new |= is_new;
+            raised.undoes_rollback |= is_rollback && group.rolled_back_by.is_some();
+
+            group.was_undone = false;
+            if !is_rollback {
+                group.raise = Some(Arc::clone(change));
+                group.were_others_changed = false;
+                if is_new {
+                    group.release_number = release_number;
+                }
+            }
+        }
+        raised
+    }
+
+    /// Records for each group that loses all its weight whether it was undone or replaced.
+    fn note_emptied_groups(&mut self, change: &RouteChange, raised: &RaisedGroups) {
+        let takes_back = change.kind == ChangeKind::Rollback && !raised.undoes_rollback;
+
+        for name in change.emptied() {
+            let was_raised_last = self
+                .last_raise
+                .as_ref()
+                .is_some_and(|last| last.change.raised().any(|other| other == name));
+            if let Some(group) = self.groups.get_mut(name) {
+                group.was_undone = takes_back || (was_raised_last && !raised.has_new);
+                group.was_replaced |= !group.was_undone;
+            }
         }
     }
 
@@ -112,6 +142,7 @@ impl Service {
         let Some(before) = &change.before else {
             return;
         };
+
         let after = &change.after.weights;
         for (name, weight) in after.iter() {
             let share = BasisPoints::new(weight).ok();

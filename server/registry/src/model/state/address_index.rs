@@ -98,7 +98,7 @@ impl Claim {
 
 impl Addresses {
     /// Builds the index from all services.
-    pub(crate) fn of<'a>(services: impl Iterator<Item = &'a Service>) -> Self {
+    pub(crate) fn from_services<'a>(services: impl Iterator<Item = &'a Service>) -> Self {
         let claims = services.flat_map(|service| {
             let instances = service.leased_instances();
             instances.map(|instance| Claim::new(service.name(), instance))
@@ -137,40 +137,54 @@ impl Registry {
     /// The address conflicts that involve instances of `service`. Ignores instances that are
     /// SUSPECT or leaving, because they get no calls.
     pub fn address_conflicts(&self, service: &ServiceName) -> Vec<AddressConflict> {
-        let own = self.service(service).into_iter();
-        let instances = own.flat_map(Service::instances);
-        let addresses: BTreeSet<&Address> = instances.map(|instance| instance.address()).collect();
-        let conflicts = addresses.into_iter().filter_map(|address| {
-            let is_called = |name: &ServiceName, instance: &Instance| {
-                let service = self.service(name);
-                let is_leaving = service.is_none_or(|service| service.is_leaving(instance));
-                instance.suspect_since().is_none() && !is_leaving
-            };
-            let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
-            let called: Vec<_> = registered
-                .filter(|(name, instance)| is_called(name, instance))
-                .collect();
-            let own: Vec<_> = called.iter().filter(|(name, _)| *name == service).collect();
-            // A service may register the address of another one, but callers of the other one need
-            // not care.
-            let concerns = |other: &&(&ServiceName, &Arc<Instance>)| {
-                other.0 == service || own.iter().any(|own| takes_address(**other, **own))
-            };
-            let instances: Vec<(ServiceName, Arc<Instance>)> = (called.iter())
-                .filter(concerns)
-                .map(|&(name, instance)| (name.clone(), Arc::clone(instance)))
-                .collect();
-            let (_, first) = instances.first()?;
-            let is_shared = instances
-                .iter()
-                .any(|(_, instance)| !instance.has_process_of(first));
-            let is_own = instances.iter().any(|(name, _)| name == service);
-            (is_shared && is_own).then(|| AddressConflict {
-                address: address.clone(),
-                instances,
-            })
-        });
-        conflicts.collect()
+        let addresses: BTreeSet<&Address> = self
+            .service(service)
+            .into_iter()
+            .flat_map(Service::instances)
+            .map(|instance| instance.address())
+            .collect();
+
+        addresses
+            .into_iter()
+            .filter_map(|address| self.conflict_at(service, address))
+            .collect()
+    }
+
+    /// The conflict at one address, if it involves an instance of `service`.
+    fn conflict_at(&self, service: &ServiceName, address: &Address) -> Option<AddressConflict> {
+        let is_called = |name: &ServiceName, instance: &Instance| {
+            let is_leaving = self
+                .service(name)
+                .is_none_or(|service| service.is_leaving(instance));
+            instance.suspect_since().is_none() && !is_leaving
+        };
+        let called: Vec<_> = self
+            .registered_at(address, Revision(0), Revision(u64::MAX))
+            .filter(|(name, instance)| is_called(name, instance))
+            .collect();
+
+        // A service may register the address of another one. That concerns the callers of the other
+        // one only if the registration can take the address.
+        let ours: Vec<_> = called
+            .iter()
+            .copied()
+            .filter(|(name, _)| *name == service)
+            .collect();
+        let mut instances = Vec::new();
+        for (name, instance) in called {
+            if name == service || ours.iter().any(|our| takes_address((name, instance), *our)) {
+                instances.push((name.clone(), Arc::clone(instance)));
+            }
+        }
+
+        let (_, first) = instances.first()?;
+        let is_shared = instances
+            .iter()
+            .any(|(_, instance)| !instance.has_process_of(first));
+        (is_shared && !ours.is_empty()).then(|| AddressConflict {
+            address: address.clone(),
+            instances,
+        })
     }
 
     /// The unproven claims that involve instances of `service`, at most one for each instance.
@@ -192,18 +206,23 @@ impl Registry {
                 && stays(earlier)
                 && stays(later)
         };
-        let instances = self.service(name).into_iter();
-        let instances = instances.flat_map(Service::leased_instances);
+
+        let instances = self
+            .service(name)
+            .into_iter()
+            .flat_map(Service::leased_instances);
         let claims = instances.filter_map(|instance| {
-            let own = (name, instance);
-            let all = self.registered_at(instance.address(), Revision(0), Revision(u64::MAX));
-            let mut pairs = all.filter(|other| other.0 != name).map(|other| {
+            let ours = (name, instance);
+            let registered =
+                self.registered_at(instance.address(), Revision(0), Revision(u64::MAX));
+            let mut pairs = registered.filter(|other| other.0 != name).map(|other| {
                 if other.1.address_since() < instance.address_since() {
-                    (other, own)
+                    (other, ours)
                 } else {
-                    (own, other)
+                    (ours, other)
                 }
             });
+
             let (earlier, later) = pairs.find(|(earlier, later)| is_claim(*earlier, *later))?;
             Some(UnprovenClaim {
                 earlier: (earlier.0.clone(), Arc::clone(earlier.1)),
@@ -237,6 +256,7 @@ impl Registry {
                 found.push(instance.lease_key(service));
             }
         }
+
         found.retain(|key| self.has_lost_address(key));
         found
     }
@@ -253,22 +273,24 @@ impl Registry {
             self.registered_at(instance.address(), Revision(0), since)
                 .rev()
         };
+
         // If the same process made the last registration, it already took the address from the
         // others.
-        let has_it = |(_, last): (_, &Arc<Instance>)| {
+        let is_same_process = |(_, last): (_, &Arc<Instance>)| {
             instance.process_id.is_some() && last.has_process_of(instance)
         };
-        if earlier().next().is_none_or(has_it) {
+        if earlier().next().is_none_or(is_same_process) {
             return Default::default();
         }
+
         let losing = earlier().filter(|other| takes_address((service, instance), *other));
         let (suspect, trusted): (Vec<_>, Vec<_>) =
             losing.partition(|(_, other)| other.suspect_since().is_some());
         let keys = |found: Vec<(&ServiceName, &Arc<Instance>)>| {
-            let keys = found
+            found
                 .into_iter()
-                .map(|(service, other)| other.lease_key(service));
-            keys.collect()
+                .map(|(service, other)| other.lease_key(service))
+                .collect()
         };
         (keys(suspect), keys(trusted))
     }
@@ -287,8 +309,10 @@ impl Registry {
         from: Revision,
         before: Revision,
     ) -> impl DoubleEndedIterator<Item = (&ServiceName, &Arc<Instance>)> {
-        let claims = &self.addresses().0;
-        let claims = claims.range(Claim::bound(address, from)..Claim::bound(address, before));
-        claims.filter_map(|claim| self.claimant(claim))
+        let range = Claim::bound(address, from)..Claim::bound(address, before);
+        self.addresses()
+            .0
+            .range(range)
+            .filter_map(|claim| self.claimant(claim))
     }
 }

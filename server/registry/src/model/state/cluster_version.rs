@@ -9,8 +9,8 @@
 //! To add a command or a field, increment [`SUPPORTED`], unless it was incremented since the last
 //! release. Return the new version from [`Command::cluster_version`]. Check
 //! [`Registry::cluster_version`] where an existing command is applied in a new way, or where older
-//! releases would misunderstand a message from another replica. `tests/system/upgrade/next_release.rs`
-//! has an example of a new command and a new field.
+//! releases would misunderstand a message from another replica.
+//! `tests/system/upgrade/next_release.rs` has an example of a new command and a new field.
 
 use crate::model::command::Command;
 use crate::model::outcome::Done;
@@ -43,7 +43,8 @@ impl Registry {
     /// # Errors
     /// Some replicas may not be able to apply the command.
     pub fn check_cluster_version(&self, command: &Command) -> Result<(), Rejection> {
-        let (needed, current) = (command.cluster_version(), self.cluster_version);
+        let needed = command.cluster_version();
+        let current = self.cluster_version;
         if needed <= current {
             Ok(())
         } else {

@@ -45,7 +45,10 @@ impl Rollouts {
     }
 
     /// The rollouts of a service that change its weights, newest first.
-    pub fn of(&self, service: &ServiceName) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
+    pub fn without_bakes(
+        &self,
+        service: &ServiceName,
+    ) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
         self.with_bakes(service)
             .filter(|rollout| !rollout.is_bake())
     }
@@ -59,7 +62,9 @@ impl Rollouts {
 
     /// The live rollout of a service.
     pub fn live(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
-        self.of(service).next().filter(|rollout| rollout.is_live())
+        self.without_bakes(service)
+            .next()
+            .filter(|rollout| rollout.is_live())
     }
 
     /// Adds or replaces a rollout. Drops the oldest closed ones if there are too many.
@@ -68,6 +73,7 @@ impl Rollouts {
         if rollout.is_open() {
             return;
         }
+
         for canary in &rollout.canaries {
             self.drop_closed(&canary.service, ENDED_ROLLOUTS_MAX);
         }
@@ -97,6 +103,7 @@ impl Rollouts {
                 ids.insert(index, id);
             }
         }
+
         let (from, to) = if rollout.is_open() {
             (&mut self.closed, &mut self.open)
         } else {
@@ -122,9 +129,9 @@ impl Rollouts {
 }
 
 impl FromIterator<Arc<Rollout>> for Rollouts {
-    fn from_iter<I: IntoIterator<Item = Arc<Rollout>>>(all: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = Arc<Rollout>>>(iter: I) -> Self {
         let mut rollouts = Self::default();
-        for rollout in all {
+        for rollout in iter {
             rollouts.insert(rollout);
         }
         rollouts

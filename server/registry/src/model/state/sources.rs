@@ -15,8 +15,10 @@ use crate::model::state::Registry;
 impl Registry {
     /// The namespaces that may have instances of each service, by service.
     pub fn allowed(&self) -> impl Iterator<Item = (&ServiceName, &[SourceNamespace])> {
-        let all = self.cluster.allowed.iter();
-        all.map(|(name, allowed)| (name, allowed.namespaces.as_slice()))
+        self.cluster
+            .allowed
+            .iter()
+            .map(|(name, allowed)| (name, allowed.namespaces.as_slice()))
     }
 
     /// The sources that may have instances.
@@ -54,7 +56,7 @@ impl Registry {
         service: &ServiceName,
         imported: &mut Vec<SyncedInstance>,
     ) -> Vec<SyncedInstance> {
-        let of_service: BTreeSet<&Address> = self
+        let local_addresses: BTreeSet<&Address> = self
             .service(service)
             .into_iter()
             .flat_map(Service::instances)
@@ -63,7 +65,7 @@ impl Registry {
             .collect();
 
         let is_local = |new: &mut SyncedInstance| {
-            of_service.contains(&new.address) || self.addresses().contains(&new.address)
+            local_addresses.contains(&new.address) || self.addresses().contains(&new.address)
         };
         imported.extract_if(.., is_local).collect()
     }
@@ -77,6 +79,7 @@ impl Registry {
         let Err(position) = self.allowed_in(service).binary_search(from) else {
             return Ok(false);
         };
+
         if self.allowed_in(service).len() >= NAMESPACES_MAX {
             return Err(Rejection::Full {
                 what: format!("the number of namespaces of service {service}"),
@@ -85,8 +88,9 @@ impl Registry {
                 verb: Some(Verb::DenySource),
             });
         }
-        let all = &self.cluster.allowed;
-        if all.len() >= SERVICES_MAX && !all.contains_key(service) {
+
+        let by_service = &self.cluster.allowed;
+        if by_service.len() >= SERVICES_MAX && !by_service.contains_key(service) {
             return Err(Rejection::Full {
                 what: "the number of services of sources".to_owned(),
                 bound: SERVICES_MAX as u64,
@@ -94,8 +98,9 @@ impl Registry {
                 verb: Some(Verb::ForgetUnused),
             });
         }
-        let all = &mut Arc::make_mut(&mut self.cluster).allowed;
-        let allowed = all.entry(service.clone()).or_default();
+
+        let by_service = &mut Arc::make_mut(&mut self.cluster).allowed;
+        let allowed = by_service.entry(service.clone()).or_default();
         allowed.namespaces.insert(position, from.clone());
         Ok(true)
     }
@@ -110,8 +115,11 @@ impl Registry {
         if !deny {
             self.allow(service, from)?;
         }
+
         if let Some(allowed) = Arc::make_mut(&mut self.cluster).allowed.get_mut(service) {
-            allowed.namespaces.retain(|other| !deny || other != from);
+            if deny {
+                allowed.namespaces.retain(|other| other != from);
+            }
             allowed.is_confirmed |= !from.source.is_link();
         }
         Ok(())
@@ -133,9 +141,14 @@ impl Registry {
 
     /// Removes the namespaces of a service. Returns false if it never had any.
     pub(crate) fn forget_allowed(&mut self, service: &ServiceName) -> bool {
-        self.cluster.allowed.contains_key(service) && {
-            let all = &mut Arc::make_mut(&mut self.cluster).allowed;
-            all.remove(service).is_some()
+        // The check avoids a copy of the cluster's state if there is nothing to remove.
+        if !self.cluster.allowed.contains_key(service) {
+            return false;
         }
+
+        Arc::make_mut(&mut self.cluster)
+            .allowed
+            .remove(service)
+            .is_some()
     }
 }

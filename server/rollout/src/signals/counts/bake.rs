@@ -25,7 +25,8 @@ pub(super) struct Bake {
 
 impl Bake {
     pub(super) fn begin_step(&mut self) {
-        (self.failures, self.allowed) = Default::default();
+        self.failures = Breakdown::default();
+        self.allowed = 0.0;
     }
 
     pub(super) fn add(
@@ -40,10 +41,12 @@ impl Bake {
         else {
             return;
         };
+
         // A plan may tolerate more than the default. The proof then allows as much more.
         let beyond_default =
             threshold.above(baseline) - (1.5 * baseline).max(baseline + MARGIN_MIN);
         let margin = (baseline / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + beyond_default.max(0.0);
+
         self.failures.merge(canary, weight);
         self.allowed += (baseline + margin) * canary.all.calls * weight;
     }
@@ -58,13 +61,17 @@ impl Bake {
         if rest.upper_bound() <= allowed {
             return None;
         }
-        let (name, control) = (context.name(), context.canary.control_names());
+
+        let name = context.name();
+        let control = context.canary.control_names();
         // Without any call, `allowed` is only its upper bound.
         let margin = if all.calls > 0.0 { allowed } else { MARGIN_MIN };
-        let (calls, needed) = (step.canary.all.calls, 3.0 / margin.max(MARGIN_MIN));
+        let calls = step.canary.all.calls;
+        let needed = 3.0 / margin.max(MARGIN_MIN);
         let [own, other] =
             [step.canary.all, step.control].map(|side| percent(side.mean().unwrap_or(0.0)));
         let failed = format!("{name} failed {own} of its calls, and {control} {other}");
+
         let (classification, message) = if rest.mean() > Some(allowed) {
             let message = format!("{failed}. The bake allows {}", percent(allowed));
             (Classification::Inconclusive, message)

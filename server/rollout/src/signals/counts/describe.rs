@@ -27,15 +27,18 @@ impl Counts {
         classification: Classification,
         method: Option<&str>,
     ) -> Assessment {
-        let (all, minute) = (&self.state.all.step, self.minute());
+        let all = &self.state.all.step;
+        let minute = self.minute();
         let of_method = method.and_then(|method| self.state.methods.get_key_value(method));
         let (totals, when) = match of_method {
             Some((_, count)) => (&count.step, ""),
             None if all.is_clearly_beyond() || minute.excess() <= 0.0 => (all, " in this step"),
             None => (&minute, " most recently"),
         };
+
         let mut metrics = vec![totals.metric(method.unwrap_or(self.fault.noun()))];
-        let (name, control) = (context.name(), context.canary.control_names());
+        let name = context.name();
+        let control = context.canary.control_names();
         let Tally { total, calls } = totals.canary.all;
         let [own, threshold] = [metrics[0].canary(), metrics[0].threshold()].map(percent);
         let other = match metrics[0].control {
@@ -43,6 +46,7 @@ impl Counts {
             Some(0.0) => "none".to_owned(),
             Some(part) => percent(part),
         };
+
         let message = match method {
             Some(method) => {
                 metrics.push(all.metric(self.fault.noun()));
@@ -81,14 +85,21 @@ impl Counts {
 
     /// A sentence after a period, such as ". Most of them: 503 for GET /cart (12)".
     fn most_frequent(&self) -> String {
-        let statuses = self.statuses.statuses(|_| true).into_iter().take(2);
-        let most = statuses.map(|entry| match &*entry.method {
-            method::OTHER => format!("{} ({})", entry.status, entry.calls),
-            method => format!("{} for {method} ({})", entry.status, entry.calls),
-        });
-        match Vec::from_iter(most).join(", ") {
-            most if most.is_empty() => most,
-            most => format!(". Most of them: {most}"),
+        let most: Vec<String> = self
+            .statuses
+            .statuses(|_| true)
+            .into_iter()
+            .take(2)
+            .map(|entry| match &*entry.method {
+                method::OTHER => format!("{} ({})", entry.status, entry.calls),
+                method => format!("{} for {method} ({})", entry.status, entry.calls),
+            })
+            .collect();
+
+        if most.is_empty() {
+            String::new()
+        } else {
+            format!(". Most of them: {}", most.join(", "))
         }
     }
 
@@ -100,6 +111,7 @@ impl Counts {
             .canary
             .iter()
             .find(|instance| instance.id() == id)?;
+
         let zone = match instance.zone().as_str() {
             "" => String::new(),
             zone => format!(" in zone {zone}"),
@@ -111,6 +123,7 @@ impl Counts {
             percent(own.mean()?),
             percent(others.mean()?),
         );
+
         let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.calls;
         // The first failures of the other instances may have been left out as cold starts.
         if others.calls >= 30.0 && !clearly_exceeds(others.total + 2.0, tolerated) {

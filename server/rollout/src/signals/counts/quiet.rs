@@ -54,6 +54,7 @@ pub(super) fn reason_to_wait(
         );
         return Some(Assessment::new(Classification::Inconclusive, message));
     }
+
     if fault != Fault::Failure {
         return None;
     }

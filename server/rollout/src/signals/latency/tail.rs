@@ -37,6 +37,7 @@ impl Tails {
             self.window
                 .push_back((now, std::mem::take(&mut self.pending)));
         }
+
         let excess = self.window.len().saturating_sub(LONG_WINDOW as usize);
         self.window.drain(..excess);
     }
@@ -62,7 +63,8 @@ impl Tails {
                     ..rule.clone()
                 };
                 let compare = |left_out: f64| {
-                    let (now, ranks) = (context.clock.seen, Sides::new(rank - left_out, rank));
+                    let now = context.clock.seen;
+                    let ranks = Sides::new(rank - left_out, rank);
                     rule.compare(
                         context,
                         &Percentile {
@@ -72,21 +74,25 @@ impl Tails {
                         },
                     )
                 };
+
                 let all = compare(0.0)?;
                 if !all.metric.is_beyond {
                     return Some(all);
                 }
+
                 let plain = Sides::from_fn(|side| {
                     let sum: Load = self.window.iter().map(|(_, loads)| &loads[side]).sum();
                     sum.mean_latency().map(millis)
                 });
-                let (plain, means) = (plain.both()?, means()?);
+                let plain = plain.both()?;
+                let means = means()?;
                 let added = plain.canary - plain.control * means.canary / means.control;
                 let mut rest =
                     compare((added / (all.metric.threshold() - plain.control)).max(0.0))?;
                 if !rest.metric.is_beyond {
                     rest.remark = Some("the mix of methods or one user explains that".to_owned());
                 }
+
                 // An operator compares the verdict with a dashboard, so it shows the true
                 // percentile.
                 rest.metric = all.metric;

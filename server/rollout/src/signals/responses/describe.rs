@@ -22,6 +22,7 @@ impl Responses {
         let step = &lost.count.step;
         let lacking = Sides::new(step.canary.all.mean(), step.control.mean());
         let has = lacking.map(|part| part.map(|part| 1.0 - part));
+
         let subject = match method {
             method::OTHER => "a method without a name".to_owned(),
             _ => format!("`{method}`"),
@@ -36,6 +37,7 @@ impl Responses {
                 shown.canary,
             );
         }
+
         let mut assessment = Assessment::new(classification, message);
         assessment.remark(&format!(
             "callers have compared {:.0} such responses of {}{}",
@@ -46,19 +48,24 @@ impl Responses {
                 status => format!(" with the status {status}"),
             },
         ));
-        let ranked = self.ranked().into_iter();
-        let others = ranked.filter(|other| {
-            (other.method, other.status) == (method, lost.status)
-                && other.name != name
-                && other.count.step.excess() > 0.0
-        });
-        let others = Vec::from_iter(others.map(|other| describe_trait(other.name)));
+
+        let others: Vec<String> = self
+            .ranked()
+            .into_iter()
+            .filter(|other| {
+                (other.method, other.status) == (method, lost.status)
+                    && other.name != name
+                    && other.count.step.excess() > 0.0
+            })
+            .map(|other| describe_trait(other.name))
+            .collect();
         if !others.is_empty() {
             assessment.remark(&format!("they also lack {}", first_of(&others)));
             if is_field(name) {
                 assessment.remark("so they may be errors that are sent as a success");
             }
         }
+
         let ignored = if others.is_empty() { name } else { method };
         assessment.remark(&match classification {
             Classification::WorseCount => format!(
@@ -84,6 +91,7 @@ impl Responses {
                            after they have seen some responses of the control";
             return Assessment::new(Classification::NotJudged, message);
         }
+
         let message = format!(
             "callers have compared {samples} responses of {} by their headers, cookies and media \
              type, and {} of them by their fields",
@@ -94,11 +102,17 @@ impl Responses {
             },
         );
         let mut assessment = Assessment::new(Classification::Passes, message);
+
         if with_fields == 0 {
             assessment.remark("a lost field is found only in a JSON or gRPC body of up to 8 KiB that is not compressed");
         }
-        let missed = self.methods.iter().filter(|(_, has_sample)| !**has_sample);
-        let missed = Vec::from_iter(missed.map(|(name, _)| format!("`{name}`")));
+
+        let missed: Vec<String> = self
+            .methods
+            .iter()
+            .filter(|(_, has_sample)| !**has_sample)
+            .map(|(name, _)| format!("`{name}`"))
+            .collect();
         if !missed.is_empty() {
             assessment.remark(&format!(
                 "no response of {} was compared, because the control had too few with the same status",
@@ -146,7 +160,8 @@ fn first_of(all: &[String]) -> String {
 }
 
 fn describe_trait(name: &str) -> String {
-    match Vec::from_iter(name.splitn(3, ' '))[..] {
+    let words: Vec<&str> = name.splitn(3, ' ').collect();
+    match words[..] {
         ["cookie", cookie, attribute] => {
             format!("the attribute `{attribute}` of the cookie `{cookie}`")
         }

@@ -21,7 +21,7 @@ fn recipient(host: u8, room: usize) -> Recipient {
 
 /// The weights of the SRV records for a client, by port.
 fn weights(catalog: &Catalog, recipient: Recipient) -> BTreeMap<u16, u64> {
-    let selection = ServiceRecords::of(&catalog.view()).targets(None, recipient);
+    let selection = ServiceRecords::from_view(&catalog.view()).targets(None, recipient);
     let targets = selection.targets.into_iter();
     targets
         .map(|(target, weight)| (target.port, u64::from(weight)))
@@ -97,7 +97,7 @@ fn addresses_are_drawn_by_the_weights_of_groups() {
         catalog.register(group, &format!("i{number}"), &address, "z1", 100);
     }
     catalog.weigh(&[("v1", 9_500), ("v2", 500)]);
-    let records = ServiceRecords::of(&catalog.view());
+    let records = ServiceRecords::from_view(&catalog.view());
     let mut rng = SmallRng::seed_from_u64(1);
     let mut canary = 0;
     for _ in 0..2_000 {
@@ -124,7 +124,7 @@ fn instances_of_one_host_have_one_address_and_draining_ones_none() {
     catalog.register("v1", "named", "db.example:80", "z1", 100);
     catalog.register("v1", "leaving", "127.0.0.9:80", "z1", 100);
     catalog.declare("leaving", DeclaredStatus::Draining);
-    let records = ServiceRecords::of(&catalog.view());
+    let records = ServiceRecords::from_view(&catalog.view());
     let mut rng = SmallRng::seed_from_u64(1);
     let mut drawn = |family| records.addresses(None, family, &mut rng);
     assert_eq!(

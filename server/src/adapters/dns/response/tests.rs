@@ -11,7 +11,7 @@ use crate::callers::views::fallback::testing::Catalog;
 fn ask(name: &Name, wanted: RecordType) -> Response {
     let mut catalog = Catalog::with(&[("v1.2", 1), ("v2", 1)]);
     catalog.weigh(&[("v1.2", 9_000), ("v2", 1_000)]);
-    let records = Arc::new(ServiceRecords::of(&catalog.view()));
+    let records = Arc::new(ServiceRecords::from_view(&catalog.view()));
     let find = |service: &ServiceName| {
         let known = *service == Catalog::name();
         known.then(|| Arc::clone(&records))

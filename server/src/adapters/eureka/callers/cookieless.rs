@@ -22,7 +22,7 @@ const IGNORED_DELTAS_MIN: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Cookieless {
-    /// By the name in [`CallerId`].
+    /// The hosts, by the name in [`CallerId`].
     hosts: HashMap<String, Host>,
     /// The number of requests of all hosts.
     requests: usize,
@@ -30,7 +30,8 @@ pub(super) struct Cookieless {
 
 #[derive(Debug, Default)]
 struct Host {
-    /// Random. Each replica may serve other processes of the host, so their acks must stay apart.
+    /// A random number. Each replica may serve other processes of the host, so their acks must stay
+    /// apart.
     number: u64,
     /// The requests of the last [`IN_USE_FOR`], the oldest first.
     requests: VecDeque<Request>,
@@ -54,18 +55,27 @@ impl Cookieless {
         });
         if fetch.scope == Scope::All && fetch.sent.is_some() {
             // This list replaces that of the client which has just asked for a delta.
-            let recent = host.requests.iter().enumerate().rev();
-            let mut recent = recent.take_while(|(_, request)| now < request.at + FULL_FETCH_WITHIN);
-            let delta =
-                recent.find_map(|(at, request)| request.awaits_full_fetch(now).then_some(at));
-            self.requests -= usize::from(delta.and_then(|at| host.requests.remove(at)).is_some());
+            let delta = host
+                .requests
+                .iter()
+                .enumerate()
+                .rev()
+                .take_while(|(_, request)| now < request.at + FULL_FETCH_WITHIN)
+                .find(|(_, request)| request.awaits_full_fetch(now))
+                .map(|(index, _)| index);
+            if let Some(index) = delta {
+                host.requests.remove(index);
+                self.requests -= 1;
+            }
         }
+
         host.requests.push_back(Request {
             number: id.number,
             at: now,
             fetch,
         });
         self.requests += 1;
+
         // An update reads all requests of the host, so it is otherwise left to `expire`.
         if host.requests.len() == 1 {
             host.update(now);
@@ -75,9 +85,13 @@ impl Cookieless {
     /// Removes the request whose cookie has returned. Returns its time and its response.
     pub(super) fn take(&mut self, now: Duration, id: &CallerId) -> Option<(Duration, Fetch)> {
         let host = self.hosts.get_mut(&id.name)?;
-        let index = (host.requests.iter()).position(|request| request.number == id.number)?;
+        let index = host
+            .requests
+            .iter()
+            .position(|request| request.number == id.number)?;
         let request = host.requests.remove(index)?;
         self.requests -= 1;
+
         host.update(now);
         if host.requests.is_empty() {
             self.hosts.remove(&id.name);
@@ -98,8 +112,11 @@ impl Cookieless {
 
     /// Whether this replica has sent a list to the host within [`IN_USE_FOR`].
     pub(super) fn has_served(&self, name: &str) -> bool {
-        let mut requests = (self.hosts.get(name).into_iter()).flat_map(|host| &host.requests);
-        requests.any(|request| request.fetch.sent.is_some())
+        self.hosts.get(name).is_some_and(|host| {
+            host.requests
+                .iter()
+                .any(|request| request.fetch.sent.is_some())
+        })
     }
 
     pub(super) fn contains(&self, name: &str) -> bool {
@@ -124,11 +141,17 @@ impl Cookieless {
 
 impl Host {
     fn update(&mut self, now: Duration) {
-        let settled = (self.requests.iter()).filter(|request| !request.awaits_full_fetch(now));
+        let settled = self
+            .requests
+            .iter()
+            .filter(|request| !request.awaits_full_fetch(now));
+
         // A client that has got no list uses one of unknown age.
-        let revisions =
-            (settled.clone()).map(|request| request.fetch.sent.map_or(0, |sent| sent.revision));
+        let revisions = settled
+            .clone()
+            .map(|request| request.fetch.sent.map_or(0, |sent| sent.revision));
         self.confirmed = revisions.min().unwrap_or_default();
+
         let ignored = settled.filter(|request| request.fetch.is_wrong_delta());
         self.ignores_hashes = ignored.count() >= IGNORED_DELTAS_MIN;
     }

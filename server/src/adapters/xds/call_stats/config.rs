@@ -59,7 +59,7 @@ pub fn extension(name: &str, kind: &str, mut config: Value) -> Value {
 /// The fields of a bootstrap that export the statistics to the replicas in `cluster`. `part_of` is
 /// as in `trimtab.v1.Hello`.
 pub fn bootstrap_fields(cluster: &str, part_of: Option<&str>) -> [(&'static str, Value); 4] {
-    let ours = json!({ "prefix": "trimtab." });
+    let trimtab_stats = json!({ "prefix": "trimtab." });
     let name = extension(
         "name",
         "matching.common_inputs.stats.v3.StatFullNameMatchInput",
@@ -70,9 +70,13 @@ pub fn bootstrap_fields(cluster: &str, part_of: Option<&str>) -> [(&'static str,
         "stat_sinks.open_telemetry.v3.SinkConfig.DropAction",
         json!({}),
     );
+
     // An export that may have arrived is not sent again, because it would count twice.
     let retry = json!({ "retry_on": "connect-failure", "num_retries": 2 });
-    let headers = Vec::from_iter(part_of.map(|own| json!({ "key": PART_OF_HEADER, "value": own })));
+    let headers: Vec<Value> = part_of
+        .into_iter()
+        .map(|release| json!({ "key": PART_OF_HEADER, "value": release }))
+        .collect();
     let sink = json!({
         "grpc_service": {
             "envoy_grpc": { "cluster_name": cluster },
@@ -84,13 +88,14 @@ pub fn bootstrap_fields(cluster: &str, part_of: Option<&str>) -> [(&'static str,
         "max_data_points_per_request": POINTS_PER_EXPORT_MAX,
         "custom_metric_conversions": { "matcher_list": { "matchers": [{
             "predicate": {
-                "not_matcher": { "single_predicate": { "input": name, "value_match": ours } },
+                "not_matcher": { "single_predicate": { "input": name, "value_match": trimtab_stats } },
             },
             "on_match": { "action": drop },
         }] } },
     });
     let sink = extension("trimtab", "stat_sinks.open_telemetry.v3.SinkConfig", sink);
-    let buckets = json!({ "match": ours, "buckets": BOUNDS_US[..] });
+
+    let buckets = json!({ "match": trimtab_stats, "buckets": BOUNDS_US[..] });
     [
         ("stats_flush_interval", json!("1s")),
         ("stats_eviction_interval", json!("60s")),
@@ -111,8 +116,10 @@ pub(in crate::adapters::xds) fn filter(edge: &EdgeConfig) -> Value {
         include_str!("method.lua")
     };
     let setting = format!("local READS_BODIES = {}\n", !edge.has_no_bodies);
-    let (traits, filter) = (include_str!("traits.lua"), include_str!("filter.lua"));
+    let traits = include_str!("traits.lua");
+    let filter = include_str!("filter.lua");
     let script = [&setting, methods, traits, filter].concat();
+
     let config = json!({ "default_source_code": { "inline_string": script } });
     let mut filter = extension(FILTER, "filters.http.lua.v3.Lua", config);
     filter["disabled"] = json!(true);
@@ -124,38 +131,45 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let [ended, open] = ["DownstreamEnd", "DownstreamPeriodic"]
         .map(|kind| json!({ "log_type_filter": { "types": [kind] } }));
     let any_code = |codes: &[(&str, u64)]| {
-        let filters = codes
+        let filters: Vec<Value> = codes
             .iter()
-            .map(|(op, code)| compare("status_code_filter", op, *code));
-        json!({ "or_filter": { "filters": Vec::from_iter(filters) } })
+            .map(|(op, code)| compare("status_code_filter", op, *code))
+            .collect();
+        json!({ "or_filter": { "filters": filters } })
     };
     // An interim response, such as 103 Early Hints, is no answer.
     let answered = any_code(&[("GE", 200), ("EQ", 101)]);
     let unanswered = any_code(&[("LE", 100), ("EQ", 102), ("EQ", 103), ("EQ", 104)]);
+
     let by_method = format!("{METHOD_AND_SET}|||{STATUS}|{TARGET}");
     let by_wait = |name, wait: &str| {
         let key = format!("{METHOD_AND_SET}|{INSTANCE}|{IS_SENT}+{wait}||||{TARGET}");
         json!({ "counters": [stat(name, &key, None)] })
     };
+
     let latency = latency();
     // Only a route with the Lua filter has a name.
     let by_group = format!("||%ROUTE_NAME%|{STATUS}|{TARGET}");
     let calls = json!({ "histograms": [stat("calls", &by_group, Some(&latency))] });
+
     let by_instance = format!("|{INSTANCE}||{STATUS}|{TARGET}");
     let instances = json!({ "counters": [
         stat("instance_calls", &by_instance, None),
         stat("instance_micros", &by_instance, Some(&latency)),
     ] });
+
     let methods = json!({ "counters": [
         stat("method_calls", &by_method, None),
         stat("method_micros", &by_method, Some(&latency)),
         stat("method_body_micros", &by_method, Some(&body_time())),
         stat("method_bytes", &by_method, Some("%BYTES_SENT%")),
     ] });
+
     let by_traits =
         format!("{METHOD_AND_SET}|{INSTANCE}|%DYNAMIC_METADATA(trimtab:sample)%|{STATUS}|{TARGET}");
     let samples = json!({ "counters": [stat("samples", &by_traits, None)] });
     let long_calls = json!({ "counters": [stat("open", &format!("||||||{TARGET}"), None)] });
+
     let mut loggers = vec![
         logger(&[&ended, &answered], calls),
         logger(&[&ended, &names_instance(), &answered], instances),
@@ -164,6 +178,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
         logger(&[&open], long_calls),
         logger(&[&ended, &unanswered], by_wait("cancelled", &cancel_wait())),
     ];
+
     if edge.namespace.is_some() {
         let by_origin =
             format!("||%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%|{STATUS}|{TARGET}");
@@ -180,6 +195,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
         loggers.push(logger(&[&ended, &sampled, &answered], successes));
         loggers.push(logger(&[&ended, &names_instance(), &answered], others));
     }
+
     for millis in WAITS_SECONDS.map(|seconds| seconds * 1_000) {
         // One flush of each call is in this second. Envoy's timers can be a little early.
         let [from, to] = [("GE", millis - 100), ("LE", millis + 899)]
@@ -189,6 +205,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
             by_wait("waiting", &millis.to_string()),
         ));
     }
+
     loggers
 }
 
@@ -213,6 +230,7 @@ fn names_instance() -> Value {
         { "header_filter": { "header": content_type } },
         { "grpc_status_filter": { "statuses": ["OK"], "exclude": true } },
     ] } });
+
     json!({ "or_filter": { "filters": [
         has_metadata("method"),
         compare("status_code_filter", "GE", 300),
@@ -238,11 +256,12 @@ fn body_time() -> String {
 }
 
 fn cancel_wait() -> String {
-    let cases = CANCEL_WAITS_MS
+    let cases: String = CANCEL_WAITS_MS
         .iter()
         .rev()
-        .map(|ms| format!("request.duration >= duration('{ms}ms') ? {ms} : "));
-    format!("%CEL({}0)%", String::from_iter(cases))
+        .map(|ms| format!("request.duration >= duration('{ms}ms') ? {ms} : "))
+        .collect();
+    format!("%CEL({cases}0)%")
 }
 
 fn compare(filter: &str, op: &str, value: u64) -> Value {
@@ -265,6 +284,7 @@ fn logger(filters: &[&Value], mut stats: Value) -> Value {
         "max_counters": SERIES_MAX,
         "max_histograms": SERIES_MAX / 5,
     });
+
     let mut logger = extension("trimtab", "access_loggers.stats.v3.Config", stats);
     logger["filter"] = match filters {
         [filter] => json!(filter),

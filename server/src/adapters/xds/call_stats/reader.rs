@@ -31,19 +31,20 @@ struct Key<'a> {
     cluster: &'a str,
 }
 
-/// Ignores series that it does not understand.
+/// Converts one export to a report. Series that it does not understand are ignored.
 pub(in crate::adapters::xds) fn read(
     now: Duration,
     export: &ExportMetricsServiceRequest,
     hangs: &mut HangLimits,
     latest: impl Fn(&ServiceName) -> Arc<Published>,
 ) -> Report {
-    let scopes = export
+    let metrics = export
         .resource_metrics
         .iter()
-        .flat_map(|resource| &resource.instrumentation_library_metrics);
-    let metrics = scopes.flat_map(|scope| &scope.metrics);
-    let (mut report, mut targets) = (Report::default(), HashMap::new());
+        .flat_map(|resource| &resource.instrumentation_library_metrics)
+        .flat_map(|scope| &scope.metrics);
+    let mut report = Report::default();
+
     // Answers come first, because their latencies decide which calls hang.
     for point in metrics
         .clone()
@@ -62,6 +63,8 @@ pub(in crate::adapters::xds) fn read(
             count_calls(&mut report, &key, &target, timed);
         }
     }
+
+    let mut targets = HashMap::new();
     for metric in metrics {
         for point in metric.sum.iter().flat_map(|sum| &sum.data_points) {
             if let Some(key) = Key::parse(&point.attributes)
@@ -81,11 +84,12 @@ pub(in crate::adapters::xds) fn read(
             }
         }
     }
+
     report
 }
 
-/// `None` for calls that do not count now. A call that hangs counts while it waits, and not again
-/// when it is cancelled.
+/// The status under which a series counts, or `None` if its calls do not count now. A call that
+/// hangs counts while it waits, and not again when it is cancelled.
 fn status(
     now: Duration,
     hangs: &mut HangLimits,
@@ -110,7 +114,9 @@ fn status(
 
 /// Adds a point of the histogram, which has all calls that got a response.
 fn count_calls(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load) {
-    let (status, calls) = (key.status, timed.latencies.calls());
+    let status = key.status;
+    let calls = timed.latencies.calls();
+
     if status == Status::NO_INSTANCE {
         report.add_refused(target, calls);
     } else {
@@ -118,6 +124,7 @@ fn count_calls(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load)
         let is_success = status.outcome() == Outcome::Success;
         report.add_to_group(target, if is_success { load.merge(timed) } else { load });
     }
+
     // The calls of a route with a name are also in the series by method.
     if key.extra.is_empty() {
         let sums = Sums {
@@ -130,7 +137,8 @@ fn count_calls(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load)
 }
 
 fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
-    let (status, mut sums) = (key.status, Sums::default());
+    let status = key.status;
+    let mut sums = Sums::default();
     match metric {
         "trimtab.open" => return report.add_in_flight(target, value),
         "trimtab.instance_calls" if status != Status::NO_INSTANCE => {
@@ -153,6 +161,7 @@ fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, valu
         "trimtab.method_bytes" => sums.bytes = value,
         _ => return,
     }
+
     report.add_row(target, key.method, key.row(sums));
 }
 
@@ -162,13 +171,17 @@ fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targe
     let Ok(host) = key.extra.parse() else {
         return;
     };
+
     let estimate = value.saturating_mul(ORIGIN_SAMPLE);
     let calls = match (metric, key.status.outcome() == Outcome::Success) {
-        ("trimtab.origin_successes", true) => Calls::of_successes(estimate, Duration::ZERO),
-        ("trimtab.origin_micros", true) => Calls::of_successes(0, Duration::from_micros(estimate)),
-        ("trimtab.origin_others", false) => Calls::of(&Load::of_status(key.status, value)),
+        ("trimtab.origin_successes", true) => Calls::from_successes(estimate, Duration::ZERO),
+        ("trimtab.origin_micros", true) => {
+            Calls::from_successes(0, Duration::from_micros(estimate))
+        }
+        ("trimtab.origin_others", false) => Calls::from_load(&Load::from_status(key.status, value)),
         _ => return,
     };
+
     let sum = report
         .origins
         .entry((host, target.service().clone()))
@@ -176,9 +189,10 @@ fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targe
     *sum = sum.merge(calls);
 }
 
-/// Failures `may_be_usual` if some callers always exceed a rate limit, or give up a long poll.
+/// The load of calls with one status. Their failures are ambiguous if they `may_be_usual`: some
+/// callers always exceed a rate limit, or give up a long poll.
 fn load(status: Status, calls: u64, may_be_usual: bool) -> Load {
-    let load = Load::of_status(status, calls);
+    let load = Load::from_status(status, calls);
     Load {
         ambiguous_errors: if may_be_usual { load.errors } else { 0 },
         last_call_age: Some(Duration::ZERO),
@@ -192,10 +206,13 @@ fn latencies(point: &HistogramDataPoint) -> Option<Load> {
         .iter()
         .map(|count| (*count).try_into().ok())
         .collect();
+    let latencies = Latencies::from_counts(&counts?).ok()?;
+    if latencies.calls() == 0 {
+        return None;
+    }
+
     Some(Load {
-        latencies: Latencies::from_counts(&counts?)
-            .ok()
-            .filter(|latencies| latencies.calls() > 0)?,
+        latencies,
         // The cast saturates, and makes NaN 0.
         latency_total: Duration::from_micros(point.sum as u64),
         ..Load::default()
@@ -203,7 +220,7 @@ fn latencies(point: &HistogramDataPoint) -> Option<Load> {
 }
 
 impl Key<'_> {
-    /// The user's configuration can add tags of its own.
+    /// Parses the first tag that has this format. The user's configuration can add other tags.
     fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
         tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
             let mut fields = tag.string_value.splitn(8, '|');
@@ -246,8 +263,11 @@ impl Key<'_> {
     }
 
     fn row(&self, sums: Sums) -> Row {
-        let (status, set) = (self.status, self.set);
-        Row { status, set, sums }
+        Row {
+            status: self.status,
+            set: self.set,
+            sums,
+        }
     }
 }
 
@@ -256,11 +276,13 @@ fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
     let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
     let (number, _sent) = grpc_field.rsplit_once('=').unwrap_or_default();
     let grpc = number.trim_start_matches('=').parse().ok();
-    let status = grpc
-        .filter(|_| code == 200)
-        .map_or(Status::http(code), Status::grpc);
+    let status = match grpc {
+        Some(grpc) if code == 200 => Status::grpc(grpc),
+        _ => Status::http(code),
+    };
     // Envoy gives UNKNOWN to a gRPC response that has no status yet.
     let is_unfinished = (200..300).contains(&code) && matches!(grpc, None | Some(2));
+
     match status.outcome() {
         // Either side can close a WebSocket.
         _ if code == 101 => status,

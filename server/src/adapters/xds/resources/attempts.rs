@@ -12,10 +12,10 @@ const KEY_HEADER: &str = "trimtab-key";
 /// conditions: they retry such requests by themselves (proposal A6).
 const RETRY_ON: &str = "connect-failure,refused-stream,reset-before-request";
 
-/// Envoy ejects only a part of a group. So it takes retries to leave a group that is gone.
+/// Envoy ejects only a part of a group. So a call needs retries to leave a group that is gone.
 const ATTEMPTS_PER_PRIORITY: i32 = 2;
 
-/// Enough for the client's zone, the other zones, and one more group.
+/// These retries are enough for the client's zone, the other zones, and one more group.
 const RETRIES: u32 = 5;
 
 /// How often a retry chooses again to avoid the instances of earlier attempts.
@@ -43,6 +43,7 @@ pub(super) fn retry_policy() -> RetryPolicy {
         PREVIOUS_PRIORITIES,
         priorities.encode_to_vec(),
     );
+
     RetryPolicy {
         retry_on: RETRY_ON.to_owned(),
         num_retries: Some(RETRIES),

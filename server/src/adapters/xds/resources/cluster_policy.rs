@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The longest ejection, unless the first one is longer. The client crate has the same.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
-/// Without ejection by the policy: the first and the longest ejection after 5 failed connections.
+/// The first and the longest ejection after 5 failed connections, if the policy ejects nothing.
 const UNREACHABLE_EJECTION: Duration = Duration::from_secs(1);
 const UNREACHABLE_EJECTION_MAX: Duration = Duration::from_secs(10);
 
@@ -73,6 +73,7 @@ impl ClusterPolicy {
             outlier_detection: ejects.then(|| self.outlier_detection(program)),
             ..Cluster::default()
         };
+
         match self.balancing {
             Balancing::LeastLoaded if program.is_envoy() => {
                 cluster.set_lb_policy(LbPolicy::LeastRequest);
@@ -88,6 +89,7 @@ impl ClusterPolicy {
             }
             Balancing::LeastLoaded | Balancing::ConsistentHash | Balancing::RoundRobin => {}
         }
+
         cluster
     }
 
@@ -108,6 +110,7 @@ impl ClusterPolicy {
         let Some(outliers) = self.outliers else {
             return unreachable;
         };
+
         let first = Duration::from_millis(outliers.base_ejection.as_millis());
         let failures = Some(outliers.consecutive_failures.get());
         let common = OutlierDetection {
@@ -116,6 +119,7 @@ impl ClusterPolicy {
             max_ejection_percent: Some(percent(outliers)),
             ..unreachable
         };
+
         if program.is_envoy() {
             OutlierDetection {
                 consecutive_5xx: failures,
@@ -177,7 +181,7 @@ mod tests {
                 balancing,
                 ..RoutePolicy::default()
             };
-            let fields = |policy: ClusterPolicy| policy.fields(Program::of("other 9.9"));
+            let fields = |policy: ClusterPolicy| policy.fields(Program::from_kind("other 9.9"));
             let plain = fields(ClusterPolicy::default());
             assert_eq!(fields(ClusterPolicy::new(&policy, 3)), plain);
             assert_eq!((plain.lb_policy, plain.load_balancing_policy), (0, None));

@@ -42,12 +42,14 @@ pub fn cluster(
 ) -> Resource {
     let identity = names::tls_identity(name);
     let tls = identity.as_deref().zip(certificates);
+
     let protocols = http_options::upstream(names::protocol(name));
     let protocols = prost_types::Any {
         type_url: PROTOCOL_OPTIONS.to_owned(),
         value: protocols.encode_to_vec(),
     };
     let options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions".to_owned();
+
     // Without this, clients fail calls above 1,024 in flight, and Envoy retries 3 at a time.
     let thresholds = Thresholds {
         max_connections: Some(CONNECTIONS_MAX),
@@ -55,6 +57,7 @@ pub fn cluster(
         max_requests: Some(UNLIMITED),
         max_retries: Some(UNLIMITED),
     };
+
     Resource::new(
         Type::Cluster,
         &Cluster {

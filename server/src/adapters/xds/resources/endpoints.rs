@@ -56,15 +56,17 @@ pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>], weighting: Weighting)
     for tier in tiers {
         let mut localities: BTreeMap<LocalityKey<'_>, Vec<&Member<'_>>> = BTreeMap::new();
         for member in tier.iter().filter(|member| known.insert(member.address)) {
-            let key = LocalityKey::of(member, weighting);
+            let key = LocalityKey::new(member, weighting);
             localities.entry(key).or_default().push(member);
         }
+
         if !localities.is_empty() {
             let build = |(key, members): (_, Vec<_>)| locality(key, &members, priority, weighting);
             endpoints.extend(localities.into_iter().map(build));
             priority += 1;
         }
     }
+
     Resource::new(
         Type::Endpoints,
         &ClusterLoadAssignment {
@@ -100,7 +102,7 @@ enum Members<'a> {
 }
 
 impl<'a> LocalityKey<'a> {
-    fn of(member: &Member<'a>, weighting: Weighting) -> LocalityKey<'a> {
+    fn new(member: &Member<'a>, weighting: Weighting) -> LocalityKey<'a> {
         let (zone, members) = match (member.id, weighting) {
             (Some(id), _) => (member.zone, Members::Instance(id)),
             (None, Weighting::Either) => {
@@ -133,24 +135,32 @@ fn locality(
 ) -> LocalityLbEndpoints {
     let is_all = key.members == Members::All;
     let has_endpoint_weights = is_all || weighting == Weighting::Either;
-    let endpoints = members.iter().map(|member| LbEndpoint {
-        endpoint: Some(Endpoint {
-            address: Some(address(member.address)),
-            hostname: if member.has_host_name {
-                member.group
-            } else {
-                ""
-            }
-            .to_owned(),
-        }),
-        health_status: HealthStatus::Healthy.into(),
-        load_balancing_weight: Some(if has_endpoint_weights {
+    let endpoints = members.iter().map(|member| {
+        let hostname = if member.has_host_name {
+            member.group
+        } else {
+            ""
+        };
+        let weight = if has_endpoint_weights {
             member.weight
         } else {
             1
-        }),
+        };
+        LbEndpoint {
+            endpoint: Some(Endpoint {
+                address: Some(address(member.address)),
+                hostname: hostname.to_owned(),
+            }),
+            health_status: HealthStatus::Healthy.into(),
+            load_balancing_weight: Some(weight),
+        }
     });
-    let sum = (members.iter().map(|member| member.weight)).fold(0, u32::saturating_add);
+
+    let sum = members
+        .iter()
+        .map(|member| member.weight)
+        .fold(0, u32::saturating_add);
+
     LocalityLbEndpoints {
         locality: Some(Locality {
             // Load reports have the locality, which names the group and the instance that answered.

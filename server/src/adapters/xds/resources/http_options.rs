@@ -71,14 +71,20 @@ pub(super) fn upstream(protocol: Option<Protocol>) -> HttpProtocolOptions {
         http_protocol_options: may_be_http1.then_some(http1),
         http2_protocol_options: (protocol != Some(Protocol::Http1)).then(http2),
     };
+
     let (explicit_http_config, use_downstream_protocol_config) = match protocol {
         Some(_) => (Some(versions), None),
         None => (None, Some(versions)),
     };
-    let idle_timeout = IDLE_CONNECTION_TIMEOUT.try_into().ok();
+
+    let idle_timeout = if may_be_http1 {
+        IDLE_CONNECTION_TIMEOUT.try_into().ok()
+    } else {
+        None
+    };
     HttpProtocolOptions {
         common_http_protocol_options: Some(CommonHttpProtocolOptions {
-            idle_timeout: idle_timeout.filter(|_| may_be_http1),
+            idle_timeout,
             max_headers_count: Some(HEADERS_MAX),
             max_response_headers_kb: Some(HEADERS_KIB_MAX),
         }),

@@ -42,11 +42,17 @@ pub fn listener(name: &str, route: &str) -> Resource {
 
 /// The listeners of an Envoy, with their names. Both use the route with all its services.
 pub fn edge_listeners(edge: &EdgeConfig) -> impl Iterator<Item = (&'static str, Resource)> {
-    let main = (edge.listen).map(|listen| (EDGE_LISTENER, listen, edge_manager(edge)));
-    let ingress =
-        (edge.ingress_listen).map(|listen| (INGRESS_LISTENER, listen, ingress_manager(edge)));
-    let all = main.into_iter().chain(ingress);
-    all.map(|(name, listen, manager)| (name, socket_listener(name, listen, &manager)))
+    let main = edge.listen.map(|listen| {
+        (
+            EDGE_LISTENER,
+            socket_listener(EDGE_LISTENER, listen, &edge_manager(edge)),
+        )
+    });
+    let ingress = edge.ingress_listen.map(|listen| {
+        let listener = socket_listener(INGRESS_LISTENER, listen, &ingress_manager(edge));
+        (INGRESS_LISTENER, listener)
+    });
+    main.into_iter().chain(ingress)
 }
 
 fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource {
@@ -61,6 +67,7 @@ fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource 
             value: manager.encode_to_vec(),
         }),
     };
+
     Resource::new(
         Type::Listener,
         &Listener {
@@ -98,7 +105,12 @@ pub fn edge_filter(edge: &EdgeConfig) -> Value {
 
 fn edge_manager(edge: &EdgeConfig) -> Value {
     let mut manager = http_options::downstream();
-    let mut filters = Vec::from_iter(edge.sticky.iter().map(|_| sticky::filter()));
+
+    let mut filters = Vec::new();
+    if edge.sticky.is_some() {
+        filters.push(sticky::filter());
+    }
+
     if edge.exports_calls {
         filters.push(call_stats::filter(edge));
         manager["access_log"] = json!(call_stats::loggers(edge));
@@ -109,12 +121,14 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
         "filters.http.router.v3.Router",
         json!({}),
     ));
+
     if edge.namespace.is_some() {
         // Callers leave a Pod that terminates only when they connect again. The chart's preStop
         // sleep is longer.
         manager["common_http_protocol_options"]["max_connection_duration"] = json!("20s");
         manager["http1_safe_max_connection_duration"] = json!(true);
     }
+
     manager["http_filters"] = json!(filters);
     manager["xff_num_trusted_hops"] = json!(edge.trusted_proxies);
     manager["stat_prefix"] = json!(EDGE_ROUTE);
@@ -162,8 +176,8 @@ fn to_value(value: &Value) -> prost_types::Value {
         Value::Bool(flag) => Kind::BoolValue(*flag),
         Value::Number(number) => Kind::NumberValue(number.as_f64().unwrap_or_default()),
         Value::String(text) => Kind::StringValue(text.clone()),
-        Value::Array(all) => Kind::ListValue(ListValue {
-            values: all.iter().map(to_value).collect(),
+        Value::Array(items) => Kind::ListValue(ListValue {
+            values: items.iter().map(to_value).collect(),
         }),
         Value::Object(_) => Kind::StructValue(to_struct(value)),
     };

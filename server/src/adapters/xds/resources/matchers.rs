@@ -12,7 +12,8 @@ pub(super) const BUCKET_HEADER: &str = "trimtab-bucket";
 /// A gateway adds this header to each request that arrives at its port for an ingress.
 pub(super) const INGRESS_HEADER: &str = "trimtab-ingress";
 
-/// Enough for the longest cookie of a rule. With its default of 100, Envoy would reject the route.
+/// The size of a regular expression's program, which is enough for the longest cookie of a rule.
+/// With its default of 100, Envoy would reject the route.
 const PROGRAM_SIZE_MAX: u32 = 4_096;
 
 pub(super) fn any_request() -> RouteMatch {

@@ -72,6 +72,7 @@ fn only_service(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
     service.domains.push("*".to_owned());
     // The host itself can be a `GROUP.SERVICE`.
     let name = host.service.rsplit('.').next().unwrap_or(host.service);
+
     let reason = if edge.has_group_names {
         "no group or service of this listener has this name\n"
     } else {
@@ -90,22 +91,31 @@ fn only_service(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
         )],
         ..VirtualHost::default()
     };
+
     let others = group_hosts(host, edge).chain([unknown]);
     [service].into_iter().chain(others).collect()
 }
 
 fn service_host(host: Host<'_>) -> VirtualHost {
     let routing = host.routing;
-    let rules = (routing.rules.iter()).map(|(rule, split)| (matchers::condition(rule), split));
-    let buckets = (routing.buckets.iter()).map(|(range, split)| (matchers::buckets(range), split));
-    // The weights match all calls, so none reaches the announced clusters.
-    let last = [&routing.weights, &routing.announced].into_iter();
-    let last = last.filter(|split| !split.is_empty());
+    let mut routes = Vec::new();
+    for (rule, split) in &routing.rules {
+        routes.push(forward(matchers::condition(rule), split));
+    }
+
     // Higher buckets come first, because grpc-java includes the end of a range.
-    let routes = (rules.chain(buckets.rev()))
-        .chain(last.map(|split| (matchers::any_request(), split)))
-        .map(|(matcher, split)| forward(matcher, split));
-    virtual_host(host.service, routes.collect())
+    for (range, split) in routing.buckets.iter().rev() {
+        routes.push(forward(matchers::buckets(range), split));
+    }
+
+    // The weights match all calls, so none reaches the announced clusters.
+    for split in [&routing.weights, &routing.announced] {
+        if !split.is_empty() {
+            routes.push(forward(matchers::any_request(), split));
+        }
+    }
+
+    virtual_host(host.service, routes)
 }
 
 fn public_host(host: Host<'_>, edge: &EdgeConfig) -> VirtualHost {
@@ -125,14 +135,13 @@ fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfi
         .or_else(|| edge.response_timeouts.get("*"));
     for route in &mut virtual_host.routes {
         // Unlike the timeout of the route, this one ends with the response headers.
-        if let Some(retries) = route
-            .route
-            .as_mut()
-            .and_then(|action| action.retry_policy.as_mut())
+        if let Some(action) = &mut route.route
+            && let Some(retries) = &mut action.retry_policy
         {
             retries.per_try_timeout = timeout.copied().map(convert::duration);
         }
     }
+
     if edge.exports_calls {
         details::add(&mut virtual_host.routes, host);
     }
@@ -162,6 +171,7 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
     });
     let has_looped = matchers::header(HOP_HEADER, has_looped);
     let end_of_loop = direct_response(has_looped, StatusCode::LOOP_DETECTED, "too many proxies\n");
+
     // Envoy rejects duplicate domains, which the services `v2.a` and `a` could cause.
     let mut known = BTreeSet::new();
     for host in &mut hosts {
@@ -169,6 +179,7 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         host.routes.insert(0, end_of_loop.clone());
     }
     hosts.retain(|host| !host.domains.is_empty());
+
     let hop = HeaderValueOption {
         header: Some(HeaderValue {
             key: HOP_HEADER.to_owned(),
@@ -176,19 +187,23 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         }),
         append_action: HeaderAppendAction::OverwriteIfExistsOrAdd.into(),
     };
+
     let is_local = name == EDGE_ROUTE
         && edge.trusted_proxies == 0
         && edge
             .listen
             .is_some_and(|address| address.ip().is_loopback());
+    let mut internal_only_headers = Vec::new();
+    if !is_local && !edge.keeps_bucket_header {
+        internal_only_headers.push(matchers::BUCKET_HEADER.to_owned());
+    }
+
     RouteConfiguration {
         name: name.to_owned(),
         virtual_hosts: hosts,
         request_headers_to_add: vec![hop],
         // Envoy takes no address for internal, so it removes these before it chooses a route.
-        internal_only_headers: Vec::from_iter(
-            (!is_local && !edge.keeps_bucket_header).then(|| matchers::BUCKET_HEADER.to_owned()),
-        ),
+        internal_only_headers,
         ignore_port_in_host_matching: true,
         typed_per_filter_config: edge.sticky.iter().map(sticky::script).collect(),
     }

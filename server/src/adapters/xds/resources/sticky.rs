@@ -25,6 +25,7 @@ pub(super) fn script(sticky: &Sticky) -> (String, prost_types::Any) {
         Sticky::Header(name) => format!("local HEADER = '{name}'\n"),
         Sticky::Cookie(name) => format!("local COOKIE = '{name}'\n"),
     };
+
     let script = LuaPerRoute {
         source_code: Some(DataSource {
             inline_string: setting + include_str!("sticky.lua"),

@@ -20,14 +20,16 @@ impl Stream {
             let policy = state.map(|state| state.policy(name)).unwrap_or_default();
             resources::cluster(name, policy, program, certificates)
         };
-        let by_name = subscription
-            .names
-            .iter()
-            .map(|name| match names::group(name) {
-                Some(_) => (name.clone(), known(cluster(name))),
-                None => (name.clone(), Content::Unknown),
-            });
-        let mut contents: BTreeMap<_, _> = by_name.collect();
+
+        let mut contents = BTreeMap::new();
+        for name in &subscription.names {
+            let content = match names::group(name) {
+                Some(_) => known(cluster(name)),
+                None => Content::Unknown,
+            };
+            contents.insert(name.clone(), content);
+        }
+
         if subscription.is_wildcard {
             for state in self.services.values() {
                 let offered = state
@@ -38,7 +40,10 @@ impl Stream {
                 // cluster after that, because it reports no calls in flight of a removed one.
                 let is_needed = |name: &&String| {
                     names::chosen(name) == Chosen::ByWeight
-                        || (state.snapshot.iter()).any(|snapshot| snapshot.routes_to(name))
+                        || state
+                            .snapshot
+                            .as_ref()
+                            .is_some_and(|snapshot| snapshot.routes_to(name))
                         || self.subscription(Type::Endpoints).names.contains(*name)
                         || subscription.was_sent(name)
                 };
@@ -47,12 +52,14 @@ impl Stream {
                 }
             }
         }
+
         contents
     }
 
     pub(super) fn endpoints(&self) -> BTreeMap<String, Content> {
-        let names = self.subscription(Type::Endpoints).names.iter();
-        names
+        self.subscription(Type::Endpoints)
+            .names
+            .iter()
             .map(|name| (name.clone(), self.endpoints_of(name)))
             .collect()
     }
@@ -64,6 +71,7 @@ impl Stream {
         let Some(state) = self.services.get(&service) else {
             return Content::Unknown;
         };
+
         let offered = state.snapshot.as_ref().and_then(|snapshot| {
             let endpoints = snapshot.clusters.get(name)?;
             let sent = SentVersion {
@@ -73,15 +81,15 @@ impl Stream {
             };
             Some((sent, &*endpoints.resource))
         });
+
         let is_named = self.subscription(Type::Cluster).names.contains(name);
         let is_routed = state
             .snapshot
             .as_ref()
             .is_some_and(|snapshot| snapshot.routes_to(name));
-        match (
-            offered,
-            state.retained.get(name).map(|retained| &retained.resource),
-        ) {
+        let retained = state.retained.get(name).map(|retained| &retained.resource);
+
+        match (offered, retained) {
             (Some((sent, resource)), _) if sent.is_callable => {
                 Content::Known(sent, resource.clone())
             }
@@ -118,6 +126,7 @@ impl Stream {
             (name.clone(), content)
         });
         let mut contents: BTreeMap<_, _> = by_name.collect();
+
         if subscription.is_wildcard
             && let Some(client) = &self.client
         {

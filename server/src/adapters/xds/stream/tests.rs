@@ -33,7 +33,7 @@ fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
         has_certificate: true,
         ..Audience::default()
     };
-    ServiceSnapshot::of(
+    ServiceSnapshot::new(
         &catalog.view(),
         audience,
         &Preferences::default(),

@@ -22,8 +22,15 @@ use crate::instances::sources::writer::{SourceWriter, ended};
 
 const PROBLEM_BYTES_MAX: usize = 512;
 
-/// The revision of a route, the allowed namespaces, and the groups that are being torn down.
-type Known = (Revision, Vec<String>, Vec<String>);
+/// What a source must know about a service.
+#[derive(PartialEq)]
+struct Known {
+    route_revision: Revision,
+    /// The namespaces of this source in which the service is allowed.
+    namespaces: Vec<String>,
+    /// The groups that are being torn down.
+    retiring_groups: Vec<String>,
+}
 
 pub(super) struct Session {
     parts: Parts,
@@ -91,12 +98,14 @@ impl Session {
             (None, Some(Request::Open(open))) => return self.open(open),
             (None, _) => return Err(Status::invalid_argument("the first request must be `open`")),
         };
+
         let writer = SourceWriter {
             cluster: Arc::clone(&self.parts.cluster),
             instances: Arc::clone(&self.parts.instances),
             key: key.clone(),
             identity: self.client.proven()?,
         };
+
         let response = match request {
             Some(Request::Heartbeat(heartbeat)) => {
                 let namespaces = heartbeat.namespaces.iter().filter_map(|(name, problem)| {
@@ -107,10 +116,14 @@ impl Session {
                     &key,
                     namespaces.collect(),
                 );
+
                 let problem = shortened(&heartbeat.problem, PROBLEM_BYTES_MAX);
-                let active =
-                    (self.parts.instances.sources).heartbeat(Instant::now(), &key, problem);
-                let active = active.map_err(|reason| ended(&self.parts.cluster, reason))?;
+                let active = self
+                    .parts
+                    .instances
+                    .sources
+                    .heartbeat(Instant::now(), &key, problem)
+                    .map_err(|reason| ended(&self.parts.cluster, reason))?;
                 self.add_known(&key.source);
                 self.state(active)
             }
@@ -125,6 +138,7 @@ impl Session {
                 return Err(Status::invalid_argument(rule));
             }
         };
+
         self.responses.push_back(response);
         Ok(())
     }
@@ -133,6 +147,7 @@ impl Session {
         let source = SourceName::parse(&open.source).map_err(from_invalid)?;
         self.client.require_source(source.as_str())?;
         self.client.add_use(|| format!("source {source}"));
+
         let process = match chosen_name(&open.process) {
             name if name.is_empty() => self.client.address.to_string(),
             name => name,
@@ -141,8 +156,9 @@ impl Session {
             .parts
             .instances
             .sources
-            .open(Instant::now(), source, process);
-        let key = key.map_err(|reason| ended(&self.parts.cluster, reason))?;
+            .open(Instant::now(), source, process)
+            .map_err(|reason| ended(&self.parts.cluster, reason))?;
+
         self.add_known(&key.source);
         self.key = Some(key);
         Ok(())
@@ -161,24 +177,28 @@ impl Session {
         if std::mem::replace(&mut self.known_at, revision) == revision {
             return;
         }
+
         let mut before = std::mem::take(&mut self.known);
         for service in registry.services() {
-            let allowed = registry.allowed_in(service.name()).iter();
-            let own = allowed.filter(|from| from.source == *source);
+            let allowed = registry
+                .allowed_in(service.name())
+                .iter()
+                .filter(|from| from.source == *source);
             let retiring = service.groups().filter(|group| group.retiring);
-            let known: Known = (
-                service.route_revision(),
-                own.map(|from| from.namespace.to_string()).collect(),
-                retiring.map(|group| group.name.to_string()).collect(),
-            );
+            let known = Known {
+                route_revision: service.route_revision(),
+                namespaces: allowed.map(|from| from.namespace.to_string()).collect(),
+                retiring_groups: retiring.map(|group| group.name.to_string()).collect(),
+            };
+
             if before.remove(service.name()).as_ref() != Some(&known)
                 && let Some(view) = service.view()
             {
                 let cluster = self.parts.cluster.raft.cluster_id();
                 self.responses.push_back(Response::Known(KnownService {
                     route: Some(convert::known_route(cluster, &view)),
-                    namespaces: known.1.clone(),
-                    retiring_groups: known.2.clone(),
+                    namespaces: known.namespaces.clone(),
+                    retiring_groups: known.retiring_groups.clone(),
                 }));
             }
             self.known.insert(service.name().clone(), known);

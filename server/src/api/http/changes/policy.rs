@@ -46,7 +46,8 @@ struct Outliers {
 impl Policy {
     /// `current`, with the settings that are set here.
     pub(super) fn over(&self, current: RoutePolicy) -> RoutePolicy {
-        let (new, old) = (&self.outliers, current.outliers.unwrap_or_default());
+        let new = &self.outliers;
+        let old = current.outliers.unwrap_or_default();
         RoutePolicy {
             fallback: self
                 .fallback

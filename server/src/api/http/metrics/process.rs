@@ -17,6 +17,7 @@ pub(super) fn register(registry: &mut Registry, uptime: Duration) {
     let open = fs::metadata("/proc/self/fd")
         .ok()
         .map(|directory| directory.len());
+
     for (name, help, value) in [
         (
             "start_time_seconds",
@@ -38,6 +39,7 @@ pub(super) fn register(registry: &mut Registry, uptime: Duration) {
             registry.register(name, help, ConstGauge::new(value));
         }
     }
+
     #[cfg(unix)]
     {
         use prometheus_client::metrics::counter::ConstCounter;

@@ -20,11 +20,17 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
     register_clients(registry, metrics);
 
     let mut alarms = alarms_of(&parts.monitor, std::slice::from_ref(&status));
-    if let Some(of_all) = parts.monitor.last_status() {
-        let is_new = |alarm: &&Alarm| alarms.iter().all(|own| own.kind != alarm.kind);
-        let of_others: Vec<Alarm> = of_all.alarms.iter().filter(is_new).cloned().collect();
-        alarms.extend(of_others);
+    if let Some(cluster_status) = parts.monitor.last_status() {
+        let is_new = |alarm: &&Alarm| alarms.iter().all(|known| known.kind != alarm.kind);
+        let new_alarms: Vec<Alarm> = cluster_status
+            .alarms
+            .iter()
+            .filter(is_new)
+            .cloned()
+            .collect();
+        alarms.extend(new_alarms);
     }
+
     let raised = Family::<[(&str, String); 2], Gauge>::default();
     for alarm in &alarms {
         let kind = label(alarm.kind().as_str_name(), "ALARM_KIND_");
@@ -41,6 +47,7 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
         .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
         .set(1);
     registry.register("build_info", "The release of the replica", build);
+
     let help = "Time to write and sync a record of the log";
     registry.register(
         "disk_sync_duration_seconds",
@@ -132,10 +139,12 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
     ] {
         registry.register(name, help, gauge(value));
     }
+
     if let Some(free) = free {
         let help = "Free space on the disk with the data";
         registry.register("disk_free_bytes", help, gauge(free));
     }
+
     if let Some(certificates) = &status.certificates {
         let ends = Family::<Label, Gauge>::default();
         for (of, at) in [("replica", certificates.ends), ("ca", certificates.ca_ends)] {
@@ -143,6 +152,7 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         }
         let help = "When the certificate of the replica and its CA end, in seconds since 1970";
         registry.register("certificate_ends_seconds", help, ends);
+
         let clients = certificates.clients.iter();
         let connections = clients.map(|client| u64::from(client.connections)).sum();
         let help = "Connections of clients whose certificate ends soon, and identities that are refused because it has expired";
@@ -155,6 +165,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     let caller_stats = parts.callers.connected.caller_stats();
     let help = "xDS callers that rejected the last response and use an older one";
     registry.register("refusing_callers", help, gauge(caller_stats.refusing));
+
     let callers = Family::<Label, Gauge>::default();
     // A protocol without callers has the value 0, so that queries always find its series.
     for protocol in ["trimtab", "xds", "dns", "eureka"] {
@@ -168,6 +179,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     }
     let help = "Connected callers by protocol; all DNS resolvers count as one";
     registry.register("callers", help, callers);
+
     let help = "Responses that xDS callers rejected";
     registry.register("refusals", help, ConstCounter::new(caller_stats.refusals));
     registry.register(
@@ -181,6 +193,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
         help,
         metrics.parts.net.admission.refusals.0.clone(),
     );
+
     let dropped = Family::<Label, Counter>::default();
     for (output, count) in [
         ("log", metrics.dropped_log_lines.load(Ordering::Relaxed)),
@@ -190,6 +203,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     }
     let help = "Lines that were not written to the log or the audit file";
     registry.register("dropped_lines", help, dropped);
+
     let failures = parts
         .monitor
         .webhook

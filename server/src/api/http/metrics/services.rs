@@ -20,12 +20,12 @@ use crate::api::Parts;
 use crate::api::http::metrics::label;
 use crate::monitor::overview::RegistryStatus;
 
-/// Each service adds up to 75 series.
+/// Maximum number of services with metrics, because each adds up to 75 series.
 const SERVICES_MAX: usize = 1_000;
 
 type Labels = Vec<(&'static str, String)>;
 
-/// By the names of the service and the group.
+/// The totals by the names of the service and the group.
 type ByGroup<'a> = HashMap<(&'a str, &'a str), &'a CallTotals>;
 
 /// The name of a metric, its help text, and how to read its value.
@@ -105,7 +105,7 @@ impl ServiceMetrics {
     ) -> fmt::Result {
         let shares = groups(services).map(|(service, group)| {
             (
-                of_group(service, group),
+                group_labels(service, group),
                 f64::from(group.intended_basis_points) / f64::from(WHOLE),
             )
         });
@@ -121,14 +121,18 @@ impl ServiceMetrics {
             ];
             counts.map(|(status, count)| {
                 let status = vec![("status", status.to_owned())];
-                ([of_group(service, group), status].concat(), count.into())
+                (
+                    [group_labels(service, group), status].concat(),
+                    count.into(),
+                )
             })
         });
         gauges(encoder, "group_instances", "Instances by status", instances)?;
 
         for (name, help, value) in GAUGES {
-            let values = services.iter();
-            let values = values.map(|service| (of_service(service), value(service).into()));
+            let values = services
+                .iter()
+                .map(|service| (service_labels(service), value(service).into()));
             gauges(encoder, name, help, values)?;
         }
 
@@ -136,7 +140,7 @@ impl ServiceMetrics {
         let changed = services.iter().filter_map(|service| {
             let stored = registry.service(&ServiceName::parse(&service.service).ok()?)?;
             let at_ms = stored.history().map(|change| change.at_ms).max()?;
-            Some((of_service(service), at_ms as f64 / 1_000.0))
+            Some((service_labels(service), at_ms as f64 / 1_000.0))
         });
         let help = "The last change of the route, in seconds since 1970";
         gauges(
@@ -152,28 +156,40 @@ impl ServiceMetrics {
         encoder: &mut DescriptorEncoder<'_>,
         services: &[&DescribeResponse],
     ) -> fmt::Result {
-        let names = services
+        let names: Vec<ServiceName> = services
             .iter()
-            .map(|service| ServiceName::parse(&service.service));
-        let names: Vec<ServiceName> = names.flatten().collect();
+            .filter_map(|service| ServiceName::parse(&service.service).ok())
+            .collect();
         let reported = self.parts.callers.reports.totals(
             self.parts.cluster.started.elapsed(),
             &names,
             TablePeriod::Unspecified,
         );
-        let own = by_group(&reported.services, |totals| &totals.by_weight);
+        let weighted = by_group(&reported.services, |totals| &totals.by_weight);
         let direct = by_group(&reported.services, |totals| &totals.by_name);
+
         // A counter begins at 0. Otherwise Prometheus would miss its first increase.
         let totals = |rows: &ByGroup<'_>, service: &DescribeResponse, group: &str| {
             rows.get(&(&*service.service, group))
                 .map_or_else(CallTotals::default, |&totals| totals.clone())
         };
-        let [of_groups, direct] = [&own, &direct].map(|rows| {
-            Vec::from_iter(groups(services).map(|(service, group)| {
-                (of_group(service, group), totals(rows, service, &group.name))
-            }))
-        });
-        for (definitions, groups) in [(&COUNTERS[..], &of_groups), (&DIRECT_COUNTERS, &direct)] {
+        let with_labels = |rows: &ByGroup<'_>| -> Vec<(Labels, CallTotals)> {
+            groups(services)
+                .map(|(service, group)| {
+                    (
+                        group_labels(service, group),
+                        totals(rows, service, &group.name),
+                    )
+                })
+                .collect()
+        };
+        let weighted_totals = with_labels(&weighted);
+        let direct_totals = with_labels(&direct);
+
+        for (definitions, groups) in [
+            (&COUNTERS[..], &weighted_totals),
+            (&DIRECT_COUNTERS, &direct_totals),
+        ] {
             for (name, help, value) in definitions {
                 let values = groups
                     .iter()
@@ -181,18 +197,20 @@ impl ServiceMetrics {
                 counters(encoder, name, help, values)?;
             }
         }
-        let no_instance = services.iter();
-        let no_instance =
-            no_instance.map(|service| (of_service(service), totals(&own, service, "").calls));
+
+        let no_instance = services.iter().map(|service| {
+            (
+                service_labels(service),
+                totals(&weighted, service, "").calls,
+            )
+        });
         let help = "Calls that failed because they found no instance";
         counters(encoder, "service_no_instance_calls", help, no_instance)?;
 
-        let (name, help) = (
-            "group_call_duration_seconds",
-            "Time until the response headers of successful calls, if callers report it",
-        );
+        let name = "group_call_duration_seconds";
+        let help = "Time until the response headers of successful calls, if callers report it";
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        for (labels, totals) in &of_groups {
+        for (labels, totals) in &weighted_totals {
             if !totals.latency_buckets.is_empty() {
                 let buckets = buckets(&totals.latency_buckets);
                 let count = buckets
@@ -223,6 +241,7 @@ impl Collector for ServiceMetrics {
             )
         });
         services.truncate(SERVICES_MAX);
+
         let omitted = self.status.services.len() - services.len();
         let help = "Services that have no metrics, because there are too many";
         gauges(
@@ -231,9 +250,11 @@ impl Collector for ServiceMetrics {
             help,
             [(Vec::new(), omitted as f64)],
         )?;
+
         let help = "When the gauges of services and groups were collected, in seconds since 1970";
         let at = [(Vec::new(), self.status.at_ms as f64 / 1_000.0)];
         gauges(&mut encoder, "status_timestamp_seconds", help, at)?;
+
         encode_alarms_and_rollouts(&mut encoder, &services)?;
         self.encode_state(&mut encoder, &services)?;
         self.encode_calls(&mut encoder, &services)
@@ -258,11 +279,12 @@ fn encode_alarms_and_rollouts(
     services: &[&DescribeResponse],
 ) -> fmt::Result {
     let mut alarms: BTreeMap<Labels, f64> = BTreeMap::new();
-    let (mut states, mut evidence) = (Vec::new(), Vec::new());
+    let mut states = Vec::new();
+    let mut evidence = Vec::new();
     for service in services {
-        let with = |more: Labels| [of_service(service), more].concat();
+        let labels_with = |more: Labels| [service_labels(service), more].concat();
         for alarm in &service.alarms {
-            let labels = with(vec![
+            let labels = labels_with(vec![
                 ("group", alarm.group.clone()),
                 ("kind", label(alarm.kind().as_str_name(), "ALARM_KIND_")),
                 (
@@ -272,6 +294,7 @@ fn encode_alarms_and_rollouts(
             ]);
             *alarms.entry(labels).or_default() += 1.0;
         }
+
         if let Some(rollout) = &service.rollout
             && let Some(target) = rollout.targets.first()
         {
@@ -280,13 +303,14 @@ fn encode_alarms_and_rollouts(
                 "state",
                 label(rollout.state().as_str_name(), "ROLLOUT_STATE_"),
             );
-            states.push((with(vec![group.clone(), state]), 1.0));
+            states.push((labels_with(vec![group.clone(), state]), 1.0));
             evidence.push((
-                with(vec![group]),
+                labels_with(vec![group]),
                 f64::from(rollout.evidence_percent) / 100.0,
             ));
         }
     }
+
     gauges(encoder, "service_alarms", "Alarms of the service", alarms)?;
     let help = "1 for the state of the newest rollout, until the route changes after its end";
     gauges(encoder, "rollout_state", help, states)?;
@@ -302,11 +326,11 @@ fn groups<'a>(
     services.iter().copied().flat_map(groups)
 }
 
-fn of_service(service: &DescribeResponse) -> Labels {
+fn service_labels(service: &DescribeResponse) -> Labels {
     vec![("service", service.service.clone())]
 }
 
-fn of_group(service: &DescribeResponse, group: &GroupStatus) -> Labels {
+fn group_labels(service: &DescribeResponse, group: &GroupStatus) -> Labels {
     vec![
         ("service", service.service.clone()),
         ("group", group.name.clone()),

@@ -10,7 +10,7 @@ use super::testing::Catalog;
 
 /// The level, and the groups that carry calls: `v1=9000:2` has the weight 9000 and 2 instances.
 fn carriers(view: &ServiceView) -> (Level, String) {
-    let coverage = Coverage::of(view);
+    let coverage = Coverage::new(view);
     let groups = coverage.groups.iter().filter(|group| group.weight > 0);
     let shown: Vec<String> = groups
         .map(|group| format!("{}={}:{}", group.name, group.weight, group.members.len()))

@@ -37,7 +37,7 @@ pub(super) struct ExpiredInstances {
 }
 
 impl<'a> Registered<'a> {
-    pub fn of(service: &'a ServiceName, instance: &'a Instance) -> Self {
+    pub fn from_instance(service: &'a ServiceName, instance: &'a Instance) -> Self {
         Self {
             service,
             id: instance.id(),
@@ -51,8 +51,8 @@ impl<'a> Registered<'a> {
         }
     }
 
-    /// An instance with the attributes of a registration.
-    pub fn asked(asked: &'a Register, id: &'a InstanceId, address: &'a Address) -> Self {
+    /// Describes the instance that a request would register.
+    pub fn from_request(asked: &'a Register, id: &'a InstanceId, address: &'a Address) -> Self {
         Self {
             service: &asked.service,
             id,
@@ -73,11 +73,13 @@ impl ExpiredInstances {
             if let Event::InstancesChanged(change) = event
                 && change.kind == InstanceChangeKind::Expired
             {
-                let instances = change.instances.iter();
-                let instances = instances.map(|instance| Registered::of(&change.service, instance));
-                (self.newer).extend(instances.map(|registered| self.hasher.hash_one(registered)));
+                for instance in &change.instances {
+                    let registered = Registered::from_instance(&change.service, instance);
+                    self.newer.insert(self.hasher.hash_one(registered));
+                }
             }
         }
+
         if self.newer.len() >= REMEMBERED_MIN {
             self.older = mem::take(&mut self.newer);
         }

@@ -27,8 +27,14 @@ impl Takeovers {
     /// just before its own lease begins. `now_ms` is the wall clock.
     pub(super) fn applied(&mut self, now: Instant, now_ms: u64, events: &[Event]) {
         // A replica that starts applies old registrations again.
-        let is_old = |event: &Event| matches!(event, Event::InstancesChanged(change) if Duration::from_millis(now_ms.saturating_sub(change.at_ms)) > REMEMBERED_FOR);
+        let is_old = |event: &Event| match event {
+            Event::InstancesChanged(change) => {
+                Duration::from_millis(now_ms.saturating_sub(change.at_ms)) > REMEMBERED_FOR
+            }
+            _ => false,
+        };
         let first_recent = events.iter().rposition(is_old).unwrap_or(0);
+
         for pair in events[first_recent..].windows(2) {
             if let [
                 Event::LeaseEnded { key: old },
@@ -40,6 +46,7 @@ impl Takeovers {
                 self.0.push_back((now, key.clone()));
             }
         }
+
         while let Some((at, _)) = self.0.front()
             && (now.duration_since(*at) > REMEMBERED_FOR || self.0.len() > REMEMBERED_MAX)
         {
@@ -54,15 +61,17 @@ impl Takeovers {
         service: &ServiceName,
     ) -> Vec<(InstanceId, usize)> {
         let is_recent = |at: &Instant| now.duration_since(*at) <= REMEMBERED_FOR;
-        let recent = self
+        let mut taken: Vec<&InstanceId> = self
             .0
             .iter()
-            .filter(|(at, key)| is_recent(at) && key.service == *service);
-        let mut taken: Vec<&InstanceId> = recent.map(|(_, key)| &key.instance).collect();
+            .filter(|(at, key)| is_recent(at) && key.service == *service)
+            .map(|(_, key)| &key.instance)
+            .collect();
         taken.sort_unstable();
-        let by_id = taken.chunk_by(|a, b| a == b);
-        let too_often = by_id.filter(|same| same.len() >= TOO_MANY);
-        too_often
+
+        taken
+            .chunk_by(|a, b| a == b)
+            .filter(|same| same.len() >= TOO_MANY)
             .map(|same| (same[0].clone(), same.len()))
             .collect()
     }

@@ -26,7 +26,7 @@ fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
     };
     let findings = evidence.findings().into_iter();
     findings
-        .map(|finding| of_finding(&view.service, finding))
+        .map(|finding| from_finding(&view.service, finding))
         .collect()
 }
 
@@ -340,7 +340,7 @@ fn only_the_newest_release_is_slow_by_its_calls_in_flight() {
 #[test]
 fn client_errors_of_one_sticky_user_raise_no_alarm() {
     let status = trimtab_proto::calls::Status::http(404);
-    let canary = load(300, 0).merge(Load::of_status(status, 300));
+    let canary = load(300, 0).merge(Load::from_status(status, 300));
     let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", canary)]);
     for (set, alarms) in [(None, 1), (Some(0), 0)] {
         let mut load = observed(&[("", &loads)]);

@@ -295,7 +295,7 @@ impl System {
             let busy = service.busy_instances * self.load_factor(registry, index);
 
             let view = registry.view(&service.name).expect("a route");
-            let coverage = Coverage::of(&view);
+            let coverage = Coverage::new(&view);
             let sum: u32 = coverage.groups.iter().map(|group| group.weight).sum();
             for group in coverage.groups.iter().filter(|group| group.weight > 0) {
                 let share = f64::from(group.weight) / f64::from(sum);
@@ -434,7 +434,7 @@ impl System {
                 long: self.history.windows(service, self.now_ms),
                 raised: Vec::new(),
             },
-            stored: StoredState::of(&self.registry, name, self.now_ms),
+            stored: StoredState::read(&self.registry, name, self.now_ms),
             now_ms: self.now_ms,
             ..ServiceDetails::default()
         };

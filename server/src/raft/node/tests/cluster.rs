@@ -121,7 +121,7 @@ impl Cluster {
             let config = ReplicaConfig {
                 snapshot_every,
                 trailing_entries,
-                ..ReplicaConfig::new(Identity::of_new(id, 10 + id), 100 + id)
+                ..ReplicaConfig::new(Identity::without_cluster(id, 10 + id), 100 + id)
             };
             cluster.configs.insert(id, config);
             cluster.start(id, Disk::new(size));

@@ -20,16 +20,24 @@ use crate::adapters::xds::routing::Details;
 /// Changes the routes of one virtual host.
 pub(super) fn add(routes: &mut Vec<Route>, host: Host<'_>) {
     if host.routing.details != Details::None {
-        routes.iter_mut().for_each(|route| enable(route, host));
+        for route in routes {
+            enable(route, host);
+        }
         return;
     }
+
     // The status of gRPC-web is in the body, so these calls always need the filter.
     let prefix = HeaderMatchSpecifier::PrefixMatch("application/grpc-web".to_owned());
     let is_web = matchers::header("content-type", prefix).headers;
+
     let mut for_web = routes.clone();
     for route in &mut for_web {
         enable(route, host);
-        (route.r#match.get_or_insert_default().headers).extend(is_web.clone());
+        route
+            .r#match
+            .get_or_insert_default()
+            .headers
+            .extend(is_web.clone());
     }
     routes.splice(0..0, for_web);
 }
@@ -38,12 +46,16 @@ fn enable(route: &mut Route, host: Host<'_>) {
     // The scripts keep the services apart by this name.
     host.service.clone_into(&mut route.name);
     route.typed_per_filter_config = config(&json!({}));
+
     let Details::Samples { canary } = &host.routing.details else {
         return;
     };
-    let splits = route.route.iter_mut();
-    let splits = splits.flat_map(|action| &mut action.weighted_clusters);
-    for cluster in splits.flat_map(|split| &mut split.clusters) {
+    let clusters = route
+        .route
+        .iter_mut()
+        .flat_map(|action| &mut action.weighted_clusters)
+        .flat_map(|split| &mut split.clusters);
+    for cluster in clusters {
         if let Some((_, group)) = names::group(&cluster.name)
             && names::chosen(&cluster.name) == Chosen::ByWeight
         {

@@ -10,7 +10,7 @@ use super::{Host, direct_response, service_host, with_settings};
 use crate::adapters::xds::edge_config::EdgeConfig;
 use crate::adapters::xds::resources::matchers;
 
-/// It is a part of the routes, so a gateway without them fails its readiness probe.
+/// The path of the readiness probe. A route answers it, so a gateway without routes is not ready.
 const READY_PATH: &str = "/trimtab/ready";
 
 pub(super) fn virtual_hosts(
@@ -45,20 +45,23 @@ fn refuse_ingress() -> Route {
 
 /// A visitor must not choose a bucket, here or in the services behind this one.
 fn public(host: Host<'_>, edge: &EdgeConfig) -> Option<VirtualHost> {
-    let names = edge
+    let domains: Vec<String> = edge
         .hosts
         .iter()
-        .filter(|(_, service)| service.as_str() == host.service);
-    let domains = Vec::from_iter(names.map(|(name, _)| name.clone()));
+        .filter(|(_, service)| service.as_str() == host.service)
+        .map(|(name, _)| name.clone())
+        .collect();
     if domains.is_empty() {
         return None;
     }
+
     let mut routing = host.routing.clone();
     routing.buckets.clear();
     let by_weights = service_host(Host {
         routing: &routing,
         ..host
     });
+
     Some(VirtualHost {
         name: format!("{}:public", host.service),
         domains,
@@ -74,6 +77,7 @@ fn unknown(namespace: &Namespace) -> VirtualHost {
         path_specifier: Some(PathSpecifier::Prefix(READY_PATH.to_owned())),
         ..RouteMatch::default()
     };
+
     let reason = format!(
         "this Trimtab gateway chooses the service by the Host header, and namespace {namespace} \
          has no such service. Use the name in the label trimtab/service of its Pods, not an IP \

@@ -128,7 +128,7 @@ impl Caller {
         let Some(response) = self.responses.pop_front() else {
             return false;
         };
-        let kind = Type::of(&response.type_url).expect("a type");
+        let kind = Type::from_url(&response.type_url).expect("a type");
         let last_response = (response.version_info.clone(), response.nonce.clone());
         self.last_response.insert(kind, last_response);
         let names = self.requested.get(&kind).cloned().unwrap_or_default();
@@ -151,7 +151,7 @@ impl Caller {
     /// Rejects the next response.
     pub(super) fn refuse(&mut self, reason: &str) -> DiscoveryResponse {
         let response = self.responses.pop_front().expect("a response");
-        let kind = Type::of(&response.type_url).expect("a type");
+        let kind = Type::from_url(&response.type_url).expect("a type");
         let names = self.requested.get(&kind).into_iter().flatten().cloned();
         self.requests.push_back(DiscoveryRequest {
             type_url: response.type_url.clone(),

@@ -21,42 +21,47 @@ use crate::raft::handle::Handle;
 use crate::raft::other_clusters::{self, OtherMember};
 use crate::raft::transport::{LocalReplica, identify_at};
 
-/// How long after its start a new registry may step back. Later, a wrong address in another cluster
-/// must not end a registry that is in use.
-const STEP_BACK_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long after its start a new registry may be given up. Later, a wrong address in another
+/// cluster must not end a registry that is in use.
+const GIVE_UP_WITHIN: Duration = Duration::from_secs(600);
 
 type Contacts = watch::Receiver<Option<(OtherMember, Instant)>>;
 
-/// Waits for members of other clusters. Cancels `stepped_back` when this replica must return to one
+/// Waits for members of other clusters. Cancels `must_rejoin` when this replica must return to one
 /// of them. Otherwise logs an alarm.
-pub(crate) async fn follow(
+pub(crate) async fn watch_for_members(
     cluster: Arc<Cluster>,
     markers: MarkerFiles,
-    stepped_back: CancellationToken,
+    must_rejoin: CancellationToken,
 ) {
-    let (own, others) = (cluster.peers.own(), &cluster.other_clusters);
-    let mut contacts = others.members();
-    if markers.is_new(own.cluster_id) {
-        let known = until_known(&cluster.raft, own, &mut contacts);
-        let done = match timeout(STEP_BACK_TIMEOUT, known).await {
-            Ok(Some((member, members))) => {
-                let noted = markers.write_rejoin(&members);
-                if noted.is_ok() {
-                    log_step_back(&member, own, &markers);
-                    return stepped_back.cancel();
+    let local = cluster.peers.local();
+    let mut contacts = cluster.other_clusters.members();
+
+    if markers.is_new(local.cluster_id) {
+        let known = until_known(&cluster.raft, local, &mut contacts);
+        let written = match timeout(GIVE_UP_WITHIN, known).await {
+            Ok(Some((member, members))) => match markers.write_rejoin(&members) {
+                Ok(()) => {
+                    log_return(&member, local, &markers);
+                    must_rejoin.cancel();
+                    return;
                 }
-                noted
-            }
+                Err(error) => Err(error),
+            },
             Ok(None) | Err(_) => markers.remove_new(),
         };
-        if let Err(error) = done {
+        if let Err(error) = written {
             warn!(%error, "cannot write to the data directory");
         }
     }
+
     let mut warned_of = None;
-    while let Some(member) = next(&mut contacts).await {
+    while let Some(member) = next_contact(&mut contacts).await {
         if warned_of != Some(member.cluster_id) {
-            warn!("{}", alarms::other_clusters::of_member(own.id, &member));
+            warn!(
+                "{}",
+                alarms::other_clusters::member_alarm(local.id, &member)
+            );
             warned_of = Some(member.cluster_id);
         }
     }
@@ -66,24 +71,25 @@ pub(crate) async fn follow(
 /// registry here is in use.
 async fn until_known(
     handle: &Handle,
-    own: &LocalReplica,
+    local: &LocalReplica,
     contacts: &mut Contacts,
 ) -> Option<(OtherMember, Vec<String>)> {
     loop {
-        let member = next(contacts).await?;
+        let member = next_contact(contacts).await?;
         match is_in_use(handle).await {
             Ok(true) => return None,
             Ok(false) => {}
             // Try again with the member's next message.
             Err(_) => continue,
         }
-        if let Some(members) = ask(&member, own).await {
+
+        if let Some(members) = members_if_known(&member, local).await {
             return Some((member, members));
         }
     }
 }
 
-async fn next(contacts: &mut Contacts) -> Option<OtherMember> {
+async fn next_contact(contacts: &mut Contacts) -> Option<OtherMember> {
     contacts.changed().await.ok()?;
     let latest = contacts.borrow_and_update();
     latest.as_ref().map(|(member, _)| member.clone())
@@ -99,21 +105,22 @@ async fn is_in_use(handle: &Handle) -> Result<bool, ProposeError> {
 
 /// The addresses of the member's cluster. `None` if this replica is no longer a member there: the
 /// message may be older than its removal.
-async fn ask(member: &OtherMember, own: &LocalReplica) -> Option<Vec<String>> {
-    let disk_id = own.contact.disk_id;
+async fn members_if_known(member: &OtherMember, local: &LocalReplica) -> Option<Vec<String>> {
+    let disk_id = local.contact.disk_id;
     let asked = identify_at(
-        &own.dialer,
+        &local.dialer,
         &member.address,
         member.id,
         member.receiver,
         disk_id,
     );
-    let said = asked.await.ok()?;
-    let is_known = said.cluster_id == member.cluster_id && said.known_disk != 0;
-    is_known.then(|| members_of(member, said.voters))
+    let answer = asked.await.ok()?;
+
+    let is_known = answer.cluster_id == member.cluster_id && answer.known_disk != 0;
+    is_known.then(|| members_of(member, answer.voters))
 }
 
-fn log_step_back(member: &OtherMember, own: &LocalReplica, markers: &MarkerFiles) {
+fn log_return(member: &OtherMember, local: &LocalReplica, markers: &MarkerFiles) {
     let OtherMember {
         id,
         cluster_id,
@@ -125,8 +132,8 @@ fn log_step_back(member: &OtherMember, own: &LocalReplica, markers: &MarkerFiles
          {address} knows it as replica {receiver} of cluster {cluster_id:016x}. To return to that \
          cluster: `trimtab cluster readmit {own_id} --endpoints {address}`. To keep the new \
          cluster instead: stop this replica, run `mv {kept}/* {directory}`, and start it again",
-        own_id = own.id,
-        kept = markers.archive_directory(own.cluster_id).display(),
+        own_id = local.id,
+        kept = markers.archive_directory(local.cluster_id).display(),
         directory = markers.directory().display(),
     );
 }
