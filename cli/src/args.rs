@@ -91,7 +91,7 @@ pub(crate) struct GlobalArgs {
 }
 
 impl GlobalArgs {
-    /// The directory of the certificate files. `None`: no TLS.
+    /// The directory of the certificate files. `None` if TLS is not used.
     pub(crate) fn tls_dir(&self) -> Option<&Path> {
         self.tls
             .as_deref()
@@ -113,7 +113,7 @@ impl GlobalArgs {
         })
     }
 
-    /// The certificate files. `None`: no TLS.
+    /// Loads the certificate files. Returns `None` if TLS is not used.
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, CliError> {
         let Some(directory) = self.tls_dir() else {
             return Ok(None);
@@ -281,8 +281,9 @@ impl ChangeArgs {
         !self.record.dry_run && self.waiting.waits()
     }
 
-    /// Whether another change may have replaced this change before its answer arrived. This is
-    /// possible because a repeated request gets its first answer.
+    /// Whether another change may have replaced this change before its answer arrived. A request
+    /// that is repeated with the same `--request-id` gets the answer of the first attempt, however
+    /// old that attempt is.
     pub(crate) fn may_be_replaced(&self) -> bool {
         !self.record.dry_run && self.request_id.is_set()
     }
@@ -371,7 +372,8 @@ pub(crate) fn service_groups(words: &[String]) -> Result<Vec<(&str, &str)>, CliE
         .collect()
 }
 
-/// An empty value means the default, because compose files give unset variables an empty value.
+/// Parses `--endpoints`. An empty value means the default, because compose files give unset
+/// variables an empty value.
 fn endpoints(text: &str) -> Result<String, Infallible> {
     Ok(match text.trim() {
         "" => DEFAULT_ENDPOINT.to_owned(),

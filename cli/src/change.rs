@@ -23,7 +23,8 @@ use crate::wait;
 /// The note after a dry run.
 pub(crate) const DRY_RUN: &str = "dry run: nothing was changed";
 
-/// The maximum number of attempts to edit a route. It may change between reading and writing.
+/// The maximum number of attempts to edit a route. An attempt fails if another change replaces the
+/// route between reading and writing.
 const ATTEMPTS_MAX: u32 = 10;
 
 /// The data that the results of all changes have.
@@ -82,8 +83,8 @@ pub(crate) struct Made<T> {
     pub(crate) waits: bool,
 }
 
-/// Sends a change and prints the result. It prints before the wait, because the wait may fail or be
-/// interrupted.
+/// Sends a change and prints the result. The result is printed before the wait for callers, because
+/// the wait may fail or be interrupted.
 pub(crate) async fn make<T: Outcome>(
     context: &Context,
     args: &ChangeArgs,
@@ -177,7 +178,7 @@ pub(crate) async fn shift(
 }
 
 /// Like [`shift`], for a change that `plan` derives from the current route. If the route changes in
-/// the meantime, it tries again.
+/// the meantime, the change is planned and sent again.
 pub(crate) async fn edit(
     context: &Context,
     args: &ChangeArgs,
@@ -201,6 +202,7 @@ pub(crate) async fn edit(
                 ..plan(current.route())
             };
             match context.admin.shift(&[shift], &options).await {
+                // With `--expect-revision`, the user wants to hear of a conflict.
                 Err(Error::Conflict(_)) if expected.is_none() && attempts < ATTEMPTS_MAX => {
                     attempts += 1;
                 }
@@ -212,7 +214,8 @@ pub(crate) async fn edit(
     routes(context, args, &[service.to_owned()], send).await
 }
 
-/// Converts an error. It names the request id if the change may have been made.
+/// Converts the error of a change. If the change may have been made, a hint names the request id
+/// with which it can be repeated safely.
 pub(crate) fn error(error: Error, options: &ChangeOptions) -> CliError {
     let is_unknown = matches!(error, Error::UnknownOutcome { .. });
     let error = CliError::from(error);
@@ -238,6 +241,7 @@ fn change_table(change: &RouteChange) -> String {
     let has_other_rules = before.rules != after.rules;
 
     let mut text = String::new();
+    // The weights are also shown if nothing differs, so that the text is never empty.
     if before.weights != after.weights || (differences.is_empty() && !has_other_rules) {
         text.push_str(&weight_table(change, before));
     }

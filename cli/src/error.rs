@@ -104,6 +104,7 @@ pub(crate) struct CliError {
     exit: ExitCode,
     message: String,
     hints: Vec<String>,
+    /// An additional field of the JSON form: its name and its value.
     report: Option<(&'static str, Value)>,
 }
 
@@ -166,7 +167,8 @@ impl CliError {
         self
     }
 
-    /// Names the flags for the fields of the request that a refusal names.
+    /// Translates a refusal into the terms of the command line. The registry names fields of the
+    /// request, but the user knows only the flags that set them.
     fn name_flags(&mut self, details: &ErrorDetails) {
         let refused_field = details.field.as_deref();
         if let Some((field, flag)) = FLAGS
@@ -215,8 +217,8 @@ impl CliError {
     }
 }
 
-/// Returns the error of a replica without a quorum. The other replicas were not reached, so it is
-/// the whole cause.
+/// Returns the message of a replica that has no quorum, if one answered. That message explains the
+/// whole failure, so the errors of the other replicas are left out.
 pub(crate) fn no_quorum(error: &Error) -> Option<String> {
     let Error::Unavailable { errors, .. } = error else {
         return None;

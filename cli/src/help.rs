@@ -20,8 +20,11 @@ const OTHERS: &[(&str, &str)] = &[
     ("For scripts:", "exit-codes, completions"),
 ];
 
-/// Sets the help template. It leaves out the options, so that the text fits a screen. The help of
-/// each command lists them.
+/// The width of the column with the titles of [`OTHERS`].
+const TITLE_WIDTH: usize = 21;
+
+/// Sets the help template. The template leaves out the options, so that the text fits a screen. The
+/// help of each command lists the options.
 pub(crate) fn with_groups(command: Command) -> Command {
     let styles = command.get_styles();
     let heading = styles.get_header();
@@ -42,7 +45,7 @@ pub(crate) fn with_groups(command: Command) -> Command {
         template += &format!(
             "{heading}{title}{heading:#}{:1$}{names}\n",
             "",
-            21 - title.len()
+            TITLE_WIDTH - title.len()
         );
     }
 

@@ -11,8 +11,8 @@ use tracing_subscriber::{Layer, fmt};
 use crate::error::{CliError, ExitCode};
 use crate::output::{queue, to_stderr};
 
-/// The DNS library (all names begin with `hickory`) and `h2` log each invalid request, so a client
-/// could fill the disk.
+/// The log filter for libraries. The DNS library (all names begin with `hickory`) and `h2` log each
+/// invalid request, so a client could fill the disk.
 const LIBRARIES: &str = "hickory=off,h2=error";
 
 /// The form of log lines.
@@ -24,7 +24,7 @@ pub(crate) enum LogFormat {
 
 /// Starts to write log lines. TRIMTAB_LOG selects them. If it is not set, `default` does.
 ///
-/// It also starts the output queues. So neither log lines nor the other lines of the command wait
+/// This also starts the output queues. So neither log lines nor the other lines of the command wait
 /// for their stream.
 ///
 /// # Errors

@@ -38,7 +38,8 @@ use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
 use crate::output::{Output, queue};
 
-/// A registration takes about a tenth less processor time than with the allocator of the system.
+/// With mimalloc, a registration takes about a tenth less processor time than with the allocator of
+/// the system.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
@@ -205,12 +206,12 @@ fn conclude(
     runtime: io::Result<Runtime>,
     work: impl Future<Output = Result<impl Termination, CliError>>,
 ) -> process::ExitCode {
-    let ended = match runtime {
+    let result = match runtime {
         Ok(runtime) => runtime.block_on(work),
         Err(error) => Err(error.into()),
     };
-    match ended {
-        Ok(ended) => ended.report(),
+    match result {
+        Ok(termination) => termination.report(),
         Err(error) => {
             output.error(&error);
             error.exit().into()

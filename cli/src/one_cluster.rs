@@ -20,8 +20,8 @@ use crate::error::{CliError, ExitCode};
 /// this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Asks all addresses of the endpoints for their cluster. Those that do not answer in time are left
-/// out.
+/// Asks all addresses of the endpoints for their cluster. An address that does not answer in time
+/// is left out.
 pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     let addresses = resolve(&global.replicas()?).await;
     if addresses.len() < 2 {
@@ -29,15 +29,18 @@ pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     }
 
     let credentials = global.credentials()?;
-    let mut asked = JoinSet::new();
+    let mut requests = JoinSet::new();
     for address in addresses {
         let mut replica = Replicas::parse(&address.to_string())?;
         if let Some(credentials) = &credentials {
             replica = replica.with_tls(credentials);
         }
-        asked.spawn(async move { Some((address, identify(&replica).await?)) });
+        requests.spawn(async move {
+            let answer = identify(&replica).await?;
+            Some((address, answer))
+        });
     }
-    let answers = asked.join_all().await.into_iter().flatten().collect();
+    let answers = requests.join_all().await.into_iter().flatten().collect();
 
     match conflict(&answers) {
         None => Ok(()),
@@ -47,31 +50,35 @@ pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     }
 }
 
+/// Returns the addresses of all endpoints. A name that cannot be resolved in time is left out.
 async fn resolve(replicas: &Replicas) -> BTreeSet<SocketAddr> {
     let mut lookups = JoinSet::new();
     for endpoint in replicas.endpoints() {
         let name = endpoint.trim_start_matches("http://").to_owned();
         lookups.spawn(async move {
-            let found = timeout(ANSWER_TIMEOUT, lookup_host(name)).await;
-            Some(found.ok()?.ok()?.collect::<Vec<_>>())
+            match timeout(ANSWER_TIMEOUT, lookup_host(name)).await {
+                Ok(Ok(addresses)) => addresses.collect::<Vec<_>>(),
+                Ok(Err(_)) | Err(_) => Vec::new(),
+            }
         });
     }
-    let found = lookups.join_all().await;
-    found.into_iter().flatten().flatten().collect()
+    lookups.join_all().await.into_iter().flatten().collect()
 }
 
+/// Asks a replica for its ids. Returns `None` if the request fails or takes too long.
 async fn identify(replica: &Replicas) -> Option<GetReplicaIdResponse> {
-    // An error counts as an answer, so that a replica that is down is not asked again.
-    let once = |channel| async move {
+    // `call` would retry after an error, and a replica that is down would delay the command. So the
+    // closure turns an error into a successful `None`.
+    let ask_replica = |channel| async move {
         let mut client = ClusterClient::new(channel);
         let answer = client.get_replica_id(GetReplicaIdRequest {}).await;
         Ok(Response::new(answer.ok().map(Response::into_inner)))
     };
-    let answer = replica.call("GetReplicaId", Retry::ReadOnly, ANSWER_TIMEOUT, once);
-    answer.await.ok()?
+    let answer = replica.call("GetReplicaId", Retry::ReadOnly, ANSWER_TIMEOUT, ask_replica);
+    answer.await.unwrap_or_default()
 }
 
-/// Describes why the answers are not those of one cluster. `None` if they are.
+/// Describes why the answers cannot come from one cluster. Returns `None` if they can.
 fn conflict(answers: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<String> {
     let mut clusters = BTreeMap::<u64, Vec<String>>::new();
     let mut replicas = BTreeMap::new();
@@ -82,6 +89,8 @@ fn conflict(answers: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<Stri
             .or_default()
             .push(address.to_string());
 
+        // One process may answer at several addresses. But two processes with the same cluster id
+        // and replica id run from copies of one data directory.
         let earlier = replicas.insert((answer.cluster_id, id), (address, answer.process_id));
         if let Some((other, process_id)) = earlier
             && process_id != answer.process_id

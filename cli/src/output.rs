@@ -105,19 +105,20 @@ impl Output {
     pub(crate) fn text(self, text: &str) -> Result<(), CliError> {
         match to_stdout(text) {
             Err(error) if error.exit() == ExitCode::BrokenPipe => Ok(()),
-            written => written,
+            result => result,
         }
     }
 
-    /// Prints text to stdout in place of the text that `live` drew last. Without a terminal, it
-    /// prints the text below.
+    /// Prints text to stdout in place of the text that `live` drew last. Without a terminal, the
+    /// earlier text cannot be erased, so the new text follows it.
     pub(crate) fn redraw(self, live: &mut Live, text: &str) -> Result<(), CliError> {
         let size = terminal_size::terminal_size_of(io::stdout());
         let Some((_, terminal_size::Height(height))) = size else {
             return to_stdout(text);
         };
 
-        // The last line is for the cursor.
+        // Lines that scroll off the screen could not be erased again. So the text is cut to the
+        // height of the terminal, less one line for the cursor.
         let lines_max = usize::from(height).saturating_sub(1);
         let text: String = text.split_inclusive('\n').take(lines_max).collect();
 
@@ -195,15 +196,16 @@ impl Output {
 }
 
 fn to_json<T: Serialize>(value: &T, pretty: bool) -> Result<String, CliError> {
-    let written = if pretty {
+    let result = if pretty {
         serde_json::to_string_pretty(value)
     } else {
         serde_json::to_string(value)
     };
-    written.map_err(|error| CliError::new(ExitCode::Failed, format!("cannot write JSON: {error}")))
+    result.map_err(|error| CliError::new(ExitCode::Failed, format!("cannot write JSON: {error}")))
 }
 
-/// A closed pipe has its own error, by which `trimtab watch ... | head` ends without a message.
+/// Writes to stdout. A closed pipe becomes [`ExitCode::BrokenPipe`], so that `trimtab watch ... |
+/// head` ends without an error message.
 fn to_stdout(text: &str) -> Result<(), CliError> {
     if let Some(queue) = queue::STDOUT.get() {
         queue.push(text.as_bytes());
@@ -211,18 +213,18 @@ fn to_stdout(text: &str) -> Result<(), CliError> {
     }
 
     let mut stdout = anstream::stdout().lock();
-    let written = stdout
+    let result = stdout
         .write_all(text.as_bytes())
         .and_then(|()| stdout.flush());
-    match written {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
             Err(CliError::new(ExitCode::BrokenPipe, "stdout was closed"))
         }
-        written => Ok(written?),
+        result => Ok(result?),
     }
 }
 
-/// Errors are ignored: there is no other place to report them.
+/// Writes to stderr. Errors are ignored, because there is no other place to report them.
 pub(crate) fn to_stderr(text: &str) {
     if let Some(queue) = queue::STDERR.get() {
         return queue.push(text.as_bytes());

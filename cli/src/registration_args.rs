@@ -61,7 +61,7 @@ impl RegistrationArgs {
         check_service("--service", service)?;
         check_name("--group", group, NAME_BYTES_MAX)?;
 
-        // An id with a colon is an address.
+        // An id with a colon is an address, to which the rules for names do not apply.
         if let Some(id) = self.id.as_ref().filter(|id| !id.contains(':')) {
             check_name("--id", id, ID_BYTES_MAX)?;
         }

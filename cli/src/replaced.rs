@@ -15,7 +15,7 @@ pub(crate) const ASK_WITHIN: Duration = Duration::from_secs(2);
 /// Checks that the route of each service is still the route that the change of `revision` made.
 ///
 /// # Errors
-/// Another change has replaced it. The message names that change.
+/// Another change has replaced the route. The message names that change.
 pub(crate) async fn check_routes(
     context: &Context,
     services: &[String],
@@ -23,8 +23,8 @@ pub(crate) async fn check_routes(
 ) -> Result<(), CliError> {
     let admin = context.admin.clone().with_deadline(ASK_WITHIN);
     for service in services {
-        // A deleted service has no route. If no replica answers, it is not known whether the change
-        // was replaced.
+        // The service may be deleted, or no replica may answer. Neither shows that the change was
+        // replaced, so the service is skipped.
         let Ok(history) = admin.history(service, None).await else {
             continue;
         };
@@ -52,7 +52,8 @@ fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
     let (newer, older) = history.split_at(position);
     let made = older.first()?;
 
-    // The settings are in effect if a later change has restored them.
+    // Only the newest route decides whether the settings are in effect, because a later change may
+    // have restored them. If they are not, the oldest change that replaced them is named.
     if !replaces(newer.first()?, made) {
         return None;
     }

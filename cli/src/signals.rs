@@ -23,8 +23,8 @@ pub(crate) fn asked_to_stop() -> io::Result<impl Future<Output = ()>> {
     stop_on(terminal_closed()?)
 }
 
-/// As [`asked_to_stop`], for a replica. It logs SIGHUP and continues, because logrotate and service
-/// managers send this signal to reload a server.
+/// As [`asked_to_stop`], for a replica. A replica logs SIGHUP and continues, because logrotate and
+/// service managers send this signal to reload a server.
 ///
 /// # Errors
 /// The process cannot listen for signals.
@@ -67,11 +67,12 @@ fn is_hangup_ignored() -> Option<bool> {
         .lines()
         .find_map(|line| line.strip_prefix("SigIgn:"))?;
     let ignored = u128::from_str_radix(mask.trim(), 16).ok()?;
-    // The lowest bit of the mask is that of SIGHUP.
+    // The lowest bit of the mask stands for SIGHUP.
     Some(ignored & 1 == 1)
 }
 
-/// Never resolves. A handler would end a process that `nohup` has started.
+/// Never resolves. Without `/proc`, this code cannot tell whether `nohup` has started the process,
+/// and a handler would end such a process.
 #[cfg(not(target_os = "linux"))]
 fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     Ok(std::future::pending())

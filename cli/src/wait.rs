@@ -43,8 +43,8 @@ pub(crate) struct AckReport {
 }
 
 /// Waits until all callers of `services` use `revision`, at most for the time limit of the command.
-/// Then it reports how the wait ended. `sent` is the time when the change was sent. `check` fails
-/// if another change has replaced this change, which ends the wait.
+/// Then reports how the wait ended. `sent` is the time when the change was sent. `check` fails if
+/// another change has replaced this change, which ends the wait.
 pub(crate) async fn for_acks(
     context: &Context,
     services: &[String],
@@ -79,13 +79,15 @@ pub(crate) async fn for_acks(
     };
     output.clear_progress();
 
-    // A replaced change is not in effect, even if the callers confirmed it.
+    // A replaced change is not in effect, even if the callers confirmed it. So the check runs once
+    // more, and its error takes precedence over the report.
     check().await?;
     report?.conclude(context)
 }
 
-/// Requests the progress until all callers use the revision or the time is over. Calls `step` for
-/// each answer. `deadline` gets the extra time that the callers need.
+/// Requests the progress until all callers use the revision or the time is over. Calls
+/// `on_progress` for each answer. `deadline` is given the extra time that slow callers need, and
+/// returns the end of the wait.
 ///
 /// # Errors
 /// No replica has answered.
@@ -95,7 +97,7 @@ pub(crate) async fn collect(
     revision: u64,
     sent: Instant,
     deadline: impl Fn(Duration) -> Instant,
-    mut step: impl FnMut(&AckReport),
+    mut on_progress: impl FnMut(&AckReport),
 ) -> Result<AckReport, CliError> {
     let mut acks = admin.acks(services, revision);
     let mut last: Option<AckReport> = None;
@@ -106,7 +108,7 @@ pub(crate) async fn collect(
         match answer {
             Ok(Some(progress)) => {
                 let report = AckReport::new(revision, progress, sent.elapsed(), last.as_ref());
-                step(&report);
+                on_progress(&report);
 
                 until = until.max(deadline(report.extra_wait()));
                 let is_over = report.progress.complete || Instant::now() >= until;
@@ -117,7 +119,8 @@ pub(crate) async fn collect(
                 }
             }
             Ok(None) => break,
-            // The change is already made, so no error ends the wait.
+            // The change is already made, so an error is no reason to fail. The request is repeated
+            // until the deadline.
             Err(error) => {
                 last_error = Some(error.to_string());
                 sleep(PAUSE).await;
@@ -203,7 +206,7 @@ impl AckReport {
         format!("revision {} {}", self.revision, self.state())
     }
 
-    /// Like [`AckReport::sentence`], for a wait that ended too early. It must not read like
+    /// Like [`AckReport::sentence`], for a wait that ended too early. The text must not read like a
     /// success.
     fn failure(&self) -> String {
         let last_error = self.last_error.as_ref().map(|why| format!("; then {why}"));

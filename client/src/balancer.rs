@@ -110,10 +110,10 @@ impl Service<Request<Body>> for Balancer {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let response = call(Arc::clone(&self.channel), self.options.clone(), request);
-        Box::pin(
-            response
-                .map(|response| Ok(response?.map(|body| Body::new(body.map_err(Status::from))))),
-        )
+        Box::pin(response.map(|result| -> Result<Response<Body>, Status> {
+            let response = result?;
+            Ok(response.map(|body| Body::new(body.map_err(Status::from))))
+        }))
     }
 }
 
@@ -237,9 +237,10 @@ impl BalancerBuilder {
     /// should fail at its start if the service does not exist.
     ///
     /// # Errors
-    /// Those of [`connect_lazy`](Self::connect_lazy). [`Error::NotFound`]: the service is not
-    /// registered. [`Error::Deadline`]: neither the registry nor the cache has answered within 20
-    /// seconds. [`Error::Unauthenticated`]: only one side uses TLS, or a certificate is refused.
+    /// - The errors of [`connect_lazy`](Self::connect_lazy).
+    /// - [`Error::NotFound`]: the service is not registered.
+    /// - [`Error::Deadline`]: neither the registry nor the cache has answered within 20 seconds.
+    /// - [`Error::Unauthenticated`]: only one side uses TLS, or a certificate is refused.
     pub async fn connect(self) -> Result<Balancer, Error> {
         let channel = self.http2_channel()?;
         self.wait_for_route(&channel).await?;
@@ -255,7 +256,7 @@ impl BalancerBuilder {
     /// An endpoint counts as connected when a TCP connection to it could be opened.
     ///
     /// # Errors
-    /// Those of [`connect_lazy`](Self::connect_lazy). [`Error::Invalid`] also if there is another
+    /// The errors of [`connect_lazy`](Self::connect_lazy). [`Error::Invalid`] also for any other
     /// setting than `timeout` and `wait_for_ready`, because a picker cannot apply it.
     pub fn connect_picker_lazy(self) -> Result<EndpointPicker, Error> {
         Ok(EndpointPicker::new(self.picker_channel()?, &self.options))
@@ -265,7 +266,7 @@ impl BalancerBuilder {
     /// route.
     ///
     /// # Errors
-    /// Those of [`connect_picker_lazy`](Self::connect_picker_lazy) and of
+    /// The errors of [`connect_picker_lazy`](Self::connect_picker_lazy) and of
     /// [`connect`](Self::connect).
     pub async fn connect_picker(self) -> Result<EndpointPicker, Error> {
         let channel = self.picker_channel()?;
@@ -308,6 +309,7 @@ impl BalancerBuilder {
         let state = tokio::select! {
             state = self.first_view(channel) => state?,
             error = channel.subscription().until_untrusted() => {
+                // TLS prevents a connection to the registry, so only the cache can have a view.
                 self.cached_view(channel).await.ok_or(error)?
             }
             () = sleep(CONNECT_TIMEOUT) => return Err(self.no_view_within(CONNECT_TIMEOUT)),

@@ -88,8 +88,14 @@ pub(crate) struct CallOptions {
 
 /// The result of the last failed attempt. The caller receives it if no further attempt succeeds.
 enum LastFailure {
-    Response(Box<(InFlight, Response<Incoming>)>),
+    Response(Box<FailedResponse>),
     Error(Error),
+}
+
+/// A response whose status allows a retry, and the attempt that received it.
+struct FailedResponse {
+    in_flight: InFlight,
+    response: Response<Incoming>,
 }
 
 /// A call that has no response yet.
@@ -105,6 +111,7 @@ pub(crate) struct Call {
     tried: Vec<Arc<Endpoint>>,
     /// The number of attempts that an endpoint may have processed.
     started: usize,
+    /// The number of attempts that no endpoint has processed. See [`NOT_SENT_MAX`].
     not_sent: usize,
     /// When to start another attempt, unless there is a response before.
     next_attempt: Option<Instant>,
@@ -160,7 +167,8 @@ pub(crate) fn call(
 
 impl Call {
     async fn run(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
-        // No instance could answer in time, so none may be blamed for this call.
+        // A call without any time left is not sent. Otherwise its timeout would count as a failure
+        // of an instance that had no chance to answer.
         if self.limit.is_some_and(|limit| limit.after.is_zero()) {
             return Err(self.deadline_exceeded());
         }
@@ -248,16 +256,17 @@ impl Call {
         }
     }
 
-    /// Notes that the last failure has not ended the request.
+    /// Marks the last failed attempt as retried, because its failure has not ended the call.
     fn count_retry(&mut self) {
         if let Some(endpoint) = self.failed_at.take() {
             endpoint.call_retried();
         }
         if let Some(LastFailure::Response(failed)) = &mut self.last_failure {
-            failed.0.call.is_retried = true;
+            failed.in_flight.call.is_retried = true;
         }
     }
 
+    /// When to hedge an attempt that starts now. Returns `None` if the call may not be hedged.
     fn next_hedge(&self) -> Option<Instant> {
         let hedge_after = self.options.hedge_after?;
         if !self.options.idempotent || !self.may_retry() {
@@ -266,6 +275,8 @@ impl Call {
         Instant::now().checked_add(hedge_after)
     }
 
+    /// Whether the request may be sent once more.
+    ///
     /// A server can close an idle HTTP/1.1 connection just when a request is sent on it. So a safe
     /// method such as GET is sent again if it got no response (RFC 9110, section 9.2.2).
     fn may_retry(&self) -> bool {
@@ -283,7 +294,11 @@ impl Call {
         in_flight.call.is_retried = !self.attempts.is_empty();
 
         let endpoint = Arc::clone(in_flight.endpoint());
-        self.last_failure = Some(LastFailure::Response(Box::new((in_flight, response))));
+        let failed = FailedResponse {
+            in_flight,
+            response,
+        };
+        self.last_failure = Some(LastFailure::Response(Box::new(failed)));
         self.schedule_retry(endpoint);
     }
 
@@ -304,6 +319,8 @@ impl Call {
             failure.outcome,
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost
         ) {
+            // While another attempt is in flight, the call goes on, so the failure counts as
+            // retried. Otherwise `count_retry` marks it if a retry is really sent.
             if self.attempts.is_empty() {
                 self.failed_at = Some(Arc::clone(&endpoint));
             } else {
@@ -375,7 +392,8 @@ impl Call {
         match self.pick(choice).await {
             Ok(in_flight) => Some(in_flight),
             Err(error) => {
-                // The caller must learn that no instance has received the call.
+                // If no instance has received the call, this error tells the caller so. Otherwise
+                // the earlier failure is kept, because an instance may have processed the call.
                 if self.started == 0 {
                     self.last_failure = Some(LastFailure::Error(error));
                 }
@@ -402,7 +420,7 @@ impl Call {
     }
 
     /// Whether the retry budget allows another attempt. After an attempt that was not sent, no
-    /// budget is needed.
+    /// budget is needed. Takes the attempt from the budget, and counts it in the metrics.
     fn is_allowed(&self, is_hedge: bool) -> bool {
         let metrics = self.channel.metrics();
         let is_allowed = self.is_transparent || self.options.retry.withdraw();
@@ -429,6 +447,7 @@ impl Call {
         Error::Deadline { waiting_for, after }
     }
 
+    /// Ends a call that has no attempt left, with the result of the last failed attempt.
     fn fail(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
         if self.started == 0 {
             let rule_group = self.channel.rule_group(Some(&self.head));
@@ -439,8 +458,11 @@ impl Call {
         }
 
         match self.last_failure.take() {
-            Some(LastFailure::Response(response)) => {
-                let (in_flight, response) = *response;
+            Some(LastFailure::Response(failed)) => {
+                let FailedResponse {
+                    in_flight,
+                    response,
+                } = *failed;
                 Ok(self.commit(in_flight, response))
             }
             Some(LastFailure::Error(error)) => Err(error),
@@ -468,18 +490,19 @@ impl Call {
         });
 
         let is_grpc = is_grpc(&head.headers);
-        let is_whole = incoming.is_end_stream();
+        let is_complete = incoming.is_end_stream();
         let (status, head_outcome) =
             classify::response_head(head.status, &head.headers, self.limit);
         in_flight.call.status = status;
         in_flight.call.is_retried = false;
 
+        // The outcome stays `None` if only the rest of the response can decide it.
         let outcome = if head_outcome.is_some() {
             head_outcome
         } else if self.is_grpc && !is_grpc {
             // The response comes from a server of another protocol.
             Some(Outcome::Failure)
-        } else if is_whole {
+        } else if is_complete {
             let (_, outcome) = classify::response_end(status, None, is_grpc, self.limit);
             Some(outcome)
         } else {
@@ -489,7 +512,7 @@ impl Call {
         correct_late_status(&mut head.headers, self.limit);
         in_flight.response_started(outcome);
         in_flight.sample_response(&head);
-        if is_whole {
+        if is_complete {
             in_flight.call.end_body();
         }
 

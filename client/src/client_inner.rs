@@ -40,8 +40,16 @@ pub(crate) struct ClientInner {
     streams: Arc<DropGuard>,
 }
 
-/// The channels in use, by service and connection settings.
-type Channels = HashMap<(Arc<str>, Protocol, Option<Proof>), Weak<ServiceChannel>>;
+/// The channels in use.
+type Channels = HashMap<ChannelKey, Weak<ServiceChannel>>;
+
+/// A service and the settings of the connections to its instances.
+#[derive(PartialEq, Eq, Hash)]
+struct ChannelKey {
+    service: Arc<str>,
+    protocol: Protocol,
+    proof: Option<Proof>,
+}
 
 impl ClientInner {
     /// Starts the tasks that watch views, report calls and send keepalives.
@@ -131,7 +139,11 @@ impl ClientInner {
     ) -> Result<Arc<ServiceChannel>, Error> {
         let mut channels = self.channels.lock();
         let service: Arc<str> = service.into();
-        let key = (Arc::clone(&service), protocol, proof.cloned());
+        let key = ChannelKey {
+            service: Arc::clone(&service),
+            protocol,
+            proof: proof.cloned(),
+        };
         if let Some(channel) = channels.get(&key).and_then(Weak::upgrade) {
             return Ok(channel);
         }

@@ -145,8 +145,9 @@ impl RegistrationBuilder {
         self.metadata("trimtab.protocol", name)
     }
 
-    /// Names its Prometheus endpoint: `/PATH`, or `:PORT/PATH` for another port. Rollouts then also
-    /// judge the release by these metrics. `trimtab check SERVICE` shows whether that works.
+    /// The Prometheus endpoint of the instance: `/PATH`, or `:PORT/PATH` for another port. Rollouts
+    /// then also judge the release by these metrics. `trimtab check SERVICE` shows whether that
+    /// works.
     pub fn metrics(self, endpoint: impl Into<String>) -> Self {
         self.metadata(trimtab_proto::metrics_endpoint::KEY, endpoint)
     }
@@ -255,7 +256,7 @@ impl fmt::Debug for RegistrationBuilder {
 // === impl Registration ===
 
 impl Registration {
-    /// Gets the first lease. It tries for `limit` while the registry is unavailable.
+    /// Gets the first lease. Tries for up to `limit` while the registry is unavailable.
     pub(crate) async fn register_within(&self, limit: Duration) -> Result<(), Error> {
         self.instance.register_within(limit).await
     }
@@ -297,7 +298,7 @@ impl Registration {
 
     async fn set_status(&self, status: wire::InstanceStatus, reason: &str) -> Result<(), Error> {
         self.instance.set_desired_status(status, reason);
-        // `None`: the lease was lost. The next registration has the new status.
+        // A lost lease is no error here, because the next registration carries the new status.
         self.instance.set_status(status, DEFAULT_DEADLINE).await?;
         Ok(())
     }
@@ -383,7 +384,7 @@ impl Registration {
         let status = wire::InstanceStatus::Draining;
         let deadline = timeout.max(DEFAULT_DEADLINE);
         let Some(revision) = self.instance.set_status(status, deadline).await? else {
-            // The lease was lost: no caller uses the instance.
+            // The lease was lost, so the instance is in no view, and there are no acks to wait for.
             return Ok(Drained {
                 complete: true,
                 laggards: Vec::new(),
@@ -418,7 +419,7 @@ impl Registration {
     async fn leave(self, exit_code: Option<u32>) -> Result<(), Error> {
         self.instance.stop_registering().await;
         let lease = self.instance.lease.reference();
-        // Ends the keepalives.
+        // The keepalives end first, so that the lease expires even if the request below fails.
         self.instance.client.leases().remove(&self.instance.lease);
         let Some(lease) = lease else {
             return Ok(());

@@ -194,7 +194,8 @@ impl ServiceChannel {
         let _ = version.wait_for(|_| !self.takes_calls(endpoint)).await;
     }
 
-    /// Call it once for each call, before its first pick.
+    /// Counts a call whose group cannot be reached. Call it once for each call, before its first
+    /// pick.
     pub(crate) fn count_if_unreachable(
         &self,
         request: Option<&request::Parts>,
@@ -231,10 +232,11 @@ impl ServiceChannel {
             return Ok(in_flight);
         }
 
+        let is_first_attempt = tried.is_empty();
         let waiting = self
             .subscription
             .loads()
-            .wait(tried.is_empty(), self.rule_group(request));
+            .wait(is_first_attempt, self.rule_group(request));
         let Ok(_permit) = self.shared.waiting.try_acquire() else {
             return Err(self.shared.no_instance(request));
         };
@@ -243,7 +245,8 @@ impl ServiceChannel {
         let picked = async {
             loop {
                 version.borrow_and_update();
-                // Created before the pick, so that no freed stream is missed.
+                // This future is created before the pick, so that it notices a stream that is
+                // freed between a failed pick and the wait.
                 let stream_freed = self.shared.context.stream_freed.notified();
                 let may_wait = wait_for_ready || self.shared.may_become_available(request);
                 if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity)
@@ -260,20 +263,29 @@ impl ServiceChannel {
             }
         };
 
-        let deadline = if wait_for_ready || self.revision() > 0 {
-            deadline
-        } else {
-            let first_view_by = tokio::time::Instant::now() + FIRST_VIEW_TIMEOUT;
-            Some(deadline.map_or(first_view_by, |deadline| deadline.min(first_view_by)))
-        };
-        let picked = match deadline {
-            Some(deadline) => timeout_at(deadline, picked).await.ok().flatten(),
+        let picked = match self.wait_deadline(wait_for_ready, deadline) {
+            Some(deadline) => timeout_at(deadline, picked).await.unwrap_or_default(),
             None => picked.await,
         };
 
         let in_flight = picked.ok_or_else(|| self.why_no_endpoint(request))?;
         waiting.found();
         Ok(in_flight)
+    }
+
+    /// Until when a call waits for an endpoint. Without `wait_for_ready`, it waits at most
+    /// [`FIRST_VIEW_TIMEOUT`] for the first view, even if its own `deadline` is later.
+    fn wait_deadline(
+        &self,
+        wait_for_ready: bool,
+        deadline: Option<tokio::time::Instant>,
+    ) -> Option<tokio::time::Instant> {
+        if wait_for_ready || self.revision() > 0 {
+            return deadline;
+        }
+
+        let first_view_by = tokio::time::Instant::now() + FIRST_VIEW_TIMEOUT;
+        Some(deadline.map_or(first_view_by, |deadline| deadline.min(first_view_by)))
     }
 
     /// The error of a call that found no endpoint.
@@ -285,6 +297,7 @@ impl ServiceChannel {
             ViewState::Absent { .. } => "no service of this name is registered",
             _ => return error,
         };
+        // If TLS has prevented the first view, that error explains more than a missing instance.
         if self.revision() == 0
             && let Some(untrusted) = self.subscription.untrusted()
         {
@@ -335,8 +348,8 @@ impl Shared {
                 Protocol::Http2 { .. } => match endpoint.connection.acquire_stream() {
                     Some(stream) => Some(stream),
                     None => {
-                        // Another call took the last stream. Skip this endpoint now. The group
-                        // stays the same.
+                        // Another call took the last stream, so the next pick skips this
+                        // endpoint. The call keeps its group, or the weights would be skewed.
                         let group = || GroupChoice::Turn(Arc::clone(&endpoint.group));
                         choice.get_or_insert_with(group);
                         continue;
@@ -358,6 +371,7 @@ impl Shared {
     fn may_become_available(&self, request: Option<&request::Parts>) -> bool {
         let picker = self.picker.load();
         let (picker, _) = picker.for_request(request);
+        // Each clone of `connecting` stands for a connection that is being opened.
         picker.revision() == 0
             || Arc::strong_count(&self.context.connecting) > 1
             || picker.fallback_level() != FallbackLevel::Nothing
@@ -416,7 +430,8 @@ impl Worker {
                 Event::Check => self.refresh(),
             }
 
-            // The watch stream sets the pace of views.
+            // The pause limits the CPU time of this task. Views need none, because the watch stream
+            // pauses between them already.
             if event != Event::View
                 && let Some(pause) = pause_after(began)
             {
@@ -466,7 +481,7 @@ impl Worker {
         }
     }
 
-    /// Returns whether the picker must be rebuilt.
+    /// Runs the checks of the endpoint set. Returns whether the picker must be rebuilt.
     fn tick(&mut self) -> bool {
         let context = &self.shared.context;
         let open = |address: &Arc<str>, tls_identity: Option<&Arc<str>>| {
@@ -476,12 +491,13 @@ impl Worker {
             .tick(Instant::now(), open, &mut rand::rng())
     }
 
-    /// Returns the picker that was in use.
+    /// Builds a new picker, and wakes the calls that wait for an endpoint. Returns the former one.
     fn swap_picker(&mut self) -> Arc<Picker<Arc<Endpoint>>> {
         let connected = self.shared.context.connected.lock().take();
         let picker = self.endpoint_set.picker(Instant::now(), &mut rand::rng());
         let replaced = self.shared.picker.swap(Arc::new(picker));
-        // This is dropped before waiting calls are woken, because they wait again while it exists.
+        // `connected` is a clone of `connecting`, and calls keep waiting while such a clone exists.
+        // So it is dropped before the calls are woken.
         drop(connected);
         self.shared.version.send_modify(|version| *version += 1);
         replaced

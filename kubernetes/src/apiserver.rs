@@ -16,7 +16,7 @@ pub(crate) const WATCH_SECONDS: u32 = 15;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 5);
 
-/// Includes the TLS handshake.
+/// The time limit for a new connection, including its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the kubeconfig file or the service account. Opens no connection.
@@ -28,7 +28,7 @@ pub(crate) async fn client() -> Result<Client, Box<dyn Error>> {
     config.read_timeout = Some(READ_TIMEOUT);
     // Otherwise the time that a connection was idle counts against its next request.
     config.reset_reader_on_write = true;
-    // These retries would hide a failed watch for minutes.
+    // The client's own retries are turned off, because they would hide a failed watch for minutes.
     config.default_retry = false;
     Ok(Client::try_from(config)?)
 }

@@ -50,8 +50,9 @@ pub(crate) struct Controller {
     pub(crate) source: String,
     pub(crate) sets: watch::Receiver<Sets>,
     pub(crate) is_active: watch::Receiver<bool>,
-    /// The last message of each Event, by UID and key. It only saves requests.
-    pub(crate) written: Mutex<HashMap<String, (String, Instant)>>,
+    /// The last message of each Event and when it was written, by UID and key. It only avoids
+    /// repeated requests to the apiserver, so it may be lost.
+    pub(crate) written_events: Mutex<HashMap<String, (String, Instant)>>,
     pub(crate) refusals: Mutex<Refusals>,
 }
 
@@ -79,7 +80,8 @@ impl Controller {
         Api::namespaced_with(self.client.clone(), namespace, &resource())
     }
 
-    /// Returns the time until the next call.
+    /// Decides and carries out the next action for a Rollout, and writes its Events. Returns the
+    /// time until the next call.
     async fn reconcile(&self, argo: &ArgoRollout) -> Duration {
         let releases = match &*self.sets.borrow() {
             Ok(snapshot) if *self.is_active.borrow() => Releases::new(argo, &self.source, snapshot),
@@ -139,7 +141,8 @@ impl Controller {
         }
     }
 
-    /// `None`: the service is not registered yet, or the registry has no current answer.
+    /// Reads the state of the service from the registry. Returns `None` if the service is not
+    /// registered yet, or if the registry has no current answer.
     async fn read(&self, releases: &Releases) -> Option<ServiceState> {
         let name = &releases.service;
         let log = |error: &_| tracing::debug!(service = %name, "cannot read the service: {error}");
@@ -160,6 +163,8 @@ impl Controller {
             .rollout
             .take_if(|rollout| rollout.plan().keeps_weights);
 
+        // The two reads are not atomic. If they disagree about the route or the newest rollout, a
+        // decision could rest on a state that never existed. The next call reads again.
         let is_behind = list
             .rollouts
             .iter()
@@ -188,15 +193,17 @@ impl Controller {
         Some(service)
     }
 
+    /// Writes the Events of a Rollout, except those that were written recently with the same
+    /// message.
     async fn write(&self, argo: &ArgoRollout, events: Vec<Event>) {
-        self.written
+        self.written_events
             .lock()
             .retain(|_, (_, at)| at.elapsed() < REPEAT_AFTER);
 
         for event in events {
             let key = format!("{}.{}", argo.uid().unwrap_or_default(), event.key);
             let is_written = self
-                .written
+                .written_events
                 .lock()
                 .get(&key)
                 .is_some_and(|(message, _)| *message == event.message);
@@ -207,7 +214,7 @@ impl Controller {
             let object = argo.object_ref(&resource());
             match apiserver::events::write(self.client.clone(), object, &event).await {
                 Ok(_) => {
-                    self.written
+                    self.written_events
                         .lock()
                         .insert(key, (event.message, Instant::now()));
                 }

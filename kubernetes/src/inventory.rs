@@ -40,7 +40,7 @@ pub(crate) enum Update {
     /// All Pods.
     Listed(Vec<Summary>),
     Changed(Box<Summary>),
-    /// The name of the Pod.
+    /// The Pod with this name was deleted.
     Deleted(String),
     /// The Pods are not known until the next list.
     Failed(String),
@@ -99,8 +99,8 @@ impl Inventory {
         };
 
         match update {
-            Update::Listed(all) => {
-                *pods = all.into_iter().map(by_name).collect();
+            Update::Listed(summaries) => {
+                *pods = summaries.into_iter().map(by_name).collect();
                 *problem = Some(String::new());
             }
             Update::Changed(summary) => pods.extend([by_name(*summary)]),
@@ -111,7 +111,7 @@ impl Inventory {
                 pods.clear();
                 *problem = Some(why);
             }
-            Update::Services(all) => *services = all,
+            Update::Services(listed) => *services = listed,
         }
     }
 
@@ -132,18 +132,18 @@ impl Inventory {
             .collect()
     }
 
-    /// Why there are no sets. At the start all namespaces must answer, because the oldest Pod
-    /// claims a service.
+    /// Returns the reason why no sets can be built, if there is one. At the start, all namespaces
+    /// must have answered. The oldest Pod claims a service for its namespace, and that Pod may be
+    /// in a namespace that is not listed yet.
     pub(crate) fn problem(&self) -> Option<String> {
-        if let Some((name, _)) = self
-            .namespaces
-            .iter()
-            .find(|(_, namespace)| namespace.problem.is_none())
-        {
-            return Some(format!("the Pods of namespace {name} are not listed yet"));
+        for (name, namespace) in &self.namespaces {
+            if namespace.problem.is_none() {
+                return Some(format!("the Pods of namespace {name} are not listed yet"));
+            }
         }
 
-        // An empty text sorts first, so the minimum is a problem only if all namespaces have one.
+        // One namespace that can be read is enough. Its problem is the empty text, which sorts
+        // first. So the minimum is a real problem only if all namespaces have one.
         let problems = self
             .namespaces
             .values()
@@ -194,6 +194,8 @@ impl Inventory {
 
         let mut services = BTreeMap::<&str, Vec<Member>>::new();
         for (pod, running) in running {
+            // The zone is `None` while the Pod's Node is not read yet. The registry must then keep
+            // the attributes that it has, or the instance would lose its zone.
             let zone = running.node.as_deref().map_or(Some(""), &zone_of);
             let mut instance = running.instance(zone.unwrap_or_default(), now);
             instance.keep_attributes |= zone.is_none();

@@ -95,7 +95,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
             source: args.source,
             sets: newest_sets.clone(),
             is_active: registry.is_active.subscribe(),
-            written: Default::default(),
+            written_events: Default::default(),
             refusals: Default::default(),
         });
         for namespace in args.namespaces {

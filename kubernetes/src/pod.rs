@@ -55,7 +55,8 @@ pub(crate) struct Warning {
 pub(crate) struct Summary {
     pub(crate) pod: PodRef,
     pub(crate) warnings: Vec<Warning>,
-    /// `None`: the Pod has no address, has ended, names no valid service, or belongs to a Job.
+    /// The instance of the Pod. `None` if the Pod has no address, has ended, names no valid
+    /// service, or belongs to a Job.
     pub(crate) running: Option<Running>,
 }
 
@@ -66,10 +67,10 @@ pub(crate) struct Running {
     pub(crate) created: Option<Timestamp>,
     pub(crate) node: Option<String>,
     pub(crate) labels: BTreeMap<String, String>,
-    /// 0 if its settings are invalid.
+    /// The port for callers. It is 0 if the settings of the Pod are invalid.
     pub(crate) port: u16,
     pub(crate) port_name: Option<String>,
-    /// The Pod has the gate [`GATE`], and it is not open.
+    /// Whether the Pod has the gate [`GATE`], and the gate is not open.
     pub(crate) is_gate_closed: bool,
     health: Health,
     /// The instance without its zone and status, which can change without an update of the Pod.
@@ -157,7 +158,8 @@ impl Running {
         })
     }
 
-    /// Makes the hash of its template the default group, if it belongs to a Rollout.
+    /// If the Pod belongs to a Rollout and has no group label, makes the hash of its template its
+    /// group.
     pub(crate) fn group_by_template(&mut self) {
         if let (Some(hash), Some(instance)) =
             (self.labels.get(ROLLOUT_LABEL), &mut self.instance.instance)
@@ -174,7 +176,7 @@ impl Running {
             .map_or("", |instance| &instance.group)
     }
 
-    /// Its workload, and the hash of its template.
+    /// The workload of the Pod, and the hash of its template.
     pub(crate) fn template(&self) -> Option<(&str, &str)> {
         let hash = self
             .instance
@@ -199,15 +201,15 @@ impl Running {
 /// Why a container waits, and why it has ended last. Reasons that each start or exit has are left
 /// out.
 fn problem(pod: &Pod) -> Option<String> {
-    const USUAL: [&str; 5] = [
+    const ROUTINE_REASONS: [&str; 5] = [
         "",
         "ContainerCreating",
         "PodInitializing",
         "Completed",
         "Error",
     ];
-    let is_news = |reason: &&str| {
-        !USUAL.contains(reason)
+    let is_worth_showing = |reason: &&str| {
+        !ROUTINE_REASONS.contains(reason)
             && reason.len() <= 32
             && reason.bytes().all(|byte| byte.is_ascii_alphanumeric())
     };
@@ -221,7 +223,7 @@ fn problem(pod: &Pod) -> Option<String> {
         let mut reasons: Vec<&str> = reasons
             .into_iter()
             .map(String::as_str)
-            .filter(is_news)
+            .filter(is_worth_showing)
             .collect();
         reasons.dedup();
         (!reasons.is_empty()).then(|| reasons.join(" after "))
@@ -242,7 +244,8 @@ fn last_exit(pod: &Pod) -> Option<ProgramExit> {
     })
 }
 
-/// The name and the start of the UID, because a StatefulSet reuses names.
+/// The id of a Pod's instance: the name of the Pod and the start of its UID. The name alone is not
+/// unique, because a StatefulSet reuses names.
 fn instance_id(pod: &PodRef) -> String {
     let name = pod.name.chars().take(NAME_BYTES_MAX - UID_CHARACTERS - 1);
     let uid = pod.uid.chars().filter(char::is_ascii_alphanumeric);
@@ -254,6 +257,8 @@ fn workload(pod: &Pod) -> Option<String> {
     let mut owners = pod.owner_references().iter();
     let owner = owners.find(|owner| owner.controller == Some(true))?;
 
+    // A Rollout or a Deployment owns its Pods through a ReplicaSet. The name of the ReplicaSet is
+    // the name of that parent, a dash and the hash of the template.
     let parents = [
         ("rollout", ROLLOUT_LABEL),
         ("deployment", "pod-template-hash"),
@@ -267,7 +272,8 @@ fn workload(pod: &Pod) -> Option<String> {
         _ => (owner.kind.to_ascii_lowercase(), owner.name.as_str()),
     };
 
-    // The apiserver accepts any text here, and operators copy it into a shell.
+    // The apiserver accepts any text as the name of an owner, and operators copy the result into a
+    // shell. So a name with other characters is left out.
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-".contains(&byte);
     let is_valid = name.len() <= NAME_BYTES_MAX && name.bytes().all(is_plain);
     (is_valid && settings::is_name(&kind)).then(|| format!("{kind}/{name}"))

@@ -47,8 +47,10 @@ pub(crate) struct Registry {
 /// A stream that the leader has accepted.
 struct Stream {
     session: Session,
-    /// The session bounds the number of requests.
+    /// The gRPC stream. Its queue needs no limit, because the session bounds the number of
+    /// requests.
     sync: SyncStream,
+    /// The response that `Stream::open` waited for, until the session has received it.
     first: Option<Response>,
 }
 
@@ -59,7 +61,7 @@ struct Writes {
 }
 
 impl Registry {
-    /// Opens no connection.
+    /// Reads the endpoints and the certificate. It opens no connection yet.
     pub(crate) fn new(args: &Args) -> Result<Self, Box<dyn Error>> {
         let load = |directory| Credentials::load(directory, GRACE_MAX);
         let mut registry = Self {
@@ -129,7 +131,7 @@ impl Registry {
         }
     }
 
-    /// Returns why the stream ended.
+    /// Sends requests and handles responses until the stream ends. Returns the reason why it ended.
     async fn exchange(
         &mut self,
         mut stream: Stream,
@@ -137,11 +139,11 @@ impl Registry {
         writes: &Writes,
     ) -> String {
         let mut response = stream.first.take();
-        let mut heard = Instant::now();
+        let mut last_response_at = Instant::now();
         loop {
             let now = Instant::now();
             if let Some(response) = response.take() {
-                heard = now;
+                last_response_at = now;
                 match stream.session.receive(response, &mut self.known, now) {
                     Ok(outcome) => {
                         if let Outcome::Active(is_active) = outcome {
@@ -163,9 +165,10 @@ impl Registry {
 
             let heartbeat = stream.session.heartbeat_due().unwrap_or(now);
             tokio::select! {
-                // After a pause of this process, the responses that wait are out of date.
+                // The timeout is checked first. After a pause of this process, the responses that
+                // wait are out of date, and must not be acted on.
                 biased;
-                () = sleep_until((heard + SILENCE_MAX).into()) => {
+                () = sleep_until((last_response_at + SILENCE_MAX).into()) => {
                     return format!("no response for {SILENCE_MAX:?}");
                 }
                 message = stream.sync.next() => match message {
@@ -220,17 +223,18 @@ impl Writes {
                     let reason = "Refused";
                     Write::Warn(pod, Warning { reason, message })
                 };
-                set(
+                replace_writes(
                     &self.gates,
                     &service,
                     gates.into_iter().map(Write::OpenGate),
                 );
-                set(&self.refusals, &service, refused.into_iter().map(warn));
+                replace_writes(&self.refusals, &service, refused.into_iter().map(warn));
             }
         }
     }
 
-    /// A service without Pods gets no more responses that could replace its writes.
+    /// Drops the writes of services that have no Pods any more. Such a service gets no more
+    /// responses that could replace its writes.
     fn keep_services_of(&self, sets: &Sets) {
         if let Ok(sets) = sets {
             self.retain(|service| sets.services.contains_key(service));
@@ -252,7 +256,11 @@ impl Writes {
     }
 }
 
-fn set(wanted: &watch::Sender<Wanted>, service: &str, writes: impl Iterator<Item = Write>) {
+fn replace_writes(
+    wanted: &watch::Sender<Wanted>,
+    service: &str,
+    writes: impl Iterator<Item = Write>,
+) {
     let writes: Vec<Write> = writes.collect();
     wanted.send_if_modified(|wanted| {
         if writes.is_empty() {
@@ -263,7 +271,7 @@ fn set(wanted: &watch::Sender<Wanted>, service: &str, writes: impl Iterator<Item
     });
 }
 
-/// In a Pod, this is the name of the Pod.
+/// The name of the host. In a Pod, this is the name of the Pod.
 fn host_name() -> String {
     let name =
         std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/proc/sys/kernel/hostname"));

@@ -45,8 +45,8 @@ impl Service {
         &self.metadata.name
     }
 
-    /// Whether it sends calls to the registered port of a Pod of its namespace, and does not say
-    /// that this is intended.
+    /// Whether the Service sends calls to the registered port of a Pod of its namespace, and has no
+    /// annotation that says that this is intended.
     pub(crate) fn reaches(&self, pod: &Running) -> bool {
         let Spec { selector, ports } = &self.spec;
         let is_registered = |port: &ServicePort| match &port.target_port {
@@ -54,15 +54,13 @@ impl Service {
             Some(IntOrString::Int(number)) => *number == i32::from(pod.port),
             None => port.port == i32::from(pod.port),
         };
-        !selector.is_empty()
+        let selects_pod = !selector.is_empty()
             && selector
                 .iter()
-                .all(|(key, value)| pod.labels.get(key) == Some(value))
-            && ports.iter().any(is_registered)
-            && self
-                .metadata
-                .annotations
-                .get(ALLOW_BYPASS)
-                .is_none_or(|value| value != "true")
+                .all(|(key, value)| pod.labels.get(key) == Some(value));
+        let annotation = self.metadata.annotations.get(ALLOW_BYPASS);
+        let is_intended = annotation.is_some_and(|value| value == "true");
+
+        selects_pod && ports.iter().any(is_registered) && !is_intended
     }
 }

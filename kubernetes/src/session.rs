@@ -16,13 +16,16 @@ use crate::pod::PodRef;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An operator can allow refused instances at any time.
+/// The time after which a set with refused instances is sent again. It is short, because an
+/// operator can allow these instances at any time.
 const REPEAT_REFUSED: Duration = Duration::from_secs(5);
 
-/// Restores instances that an operator has removed while the source runs.
+/// The time after which an unchanged set is sent again. That restores instances that an operator
+/// has removed while the source runs.
 const REPEAT_ALL: Duration = Duration::from_secs(60);
 
-/// No set is sent while this many requests have no response. A heartbeat waits behind them.
+/// No set is sent while this many requests have no response, because the next heartbeat would have
+/// to wait behind all of them.
 const IN_FLIGHT_MAX: usize = 8;
 
 const PROBLEM_BYTES_MAX: usize = 512;
@@ -112,13 +115,15 @@ impl Session {
                 .collect(),
         };
 
-        // The heartbeat before a set says which instances it may remove.
+        // The last heartbeat tells the registry which instances a set may remove. So a changed
+        // heartbeat is sent at once, before any further set.
         let has_changed = self
             .heartbeat
             .as_ref()
             .is_none_or(|(last, _)| *last != heartbeat);
         if has_changed {
-            // An equal set may now remove the instances of a namespace that can be read again.
+            // All sets are sent again, because an unchanged set may now remove the instances of a
+            // namespace that can be read again.
             self.sets.clear();
             self.services = None;
         } else if self.heartbeat_due().is_some_and(|due| now < due) {
@@ -130,7 +135,8 @@ impl Session {
         Some(Request::Heartbeat(heartbeat))
     }
 
-    /// Changes come before repetitions. Among them, the set that was sent longest ago comes first.
+    /// Returns the sets to send now, as many as may be in flight. Changed sets come before
+    /// repetitions. Within each kind, the set whose repetition is due first comes first.
     fn due_sets<'a>(
         &self,
         sets: &'a BTreeMap<String, Set>,
@@ -174,11 +180,13 @@ impl Session {
         })
     }
 
-    /// The list of services removes the instances of a service that has no Pod any more.
+    /// Returns the list of services, if it is due. With this list, the registry removes the
+    /// instances of a service that has no Pod any more.
     fn next_services(&mut self, sets: &BTreeMap<String, Set>, now: Instant) -> Option<Request> {
         let last = self.services.as_ref();
         let is_same = last.is_some_and(|last| now < last.repeat_at && sets.keys().eq(&last.value));
-        if is_same || self.sets.len() < sets.len() || self.in_flight.len() >= IN_FLIGHT_MAX {
+        let has_unsent_sets = self.sets.len() < sets.len();
+        if is_same || has_unsent_sets || self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
 
@@ -221,13 +229,16 @@ impl Session {
             return Outcome::Nothing;
         }
 
-        // Another process may send other sets meanwhile.
+        // Another process may send other sets while this one is not active. So what was sent is
+        // forgotten, and all sets are sent again.
         self.sets.clear();
         self.services = None;
         self.state = state;
         Outcome::Active(state.active)
     }
 
+    /// Handles the registry's result for a set: finds the Pods whose gates may open, and the Pods
+    /// that were refused.
     fn committed(
         &mut self,
         set: &Set,
@@ -279,6 +290,7 @@ impl Session {
     }
 }
 
+/// Cuts the text to at most [`PROBLEM_BYTES_MAX`] bytes, at a character boundary.
 fn shortened(problem: &str) -> &str {
     let mut ends = (0..=PROBLEM_BYTES_MAX).rev();
     ends.find_map(|end| problem.get(..end)).unwrap_or(problem)

@@ -16,7 +16,7 @@ macro_rules! display {
 
 display!(ChangeKind, GroupState, InstanceStatus, ReplicaRole);
 
-/// Converts the name of a value in the `.proto` file. `unspecified` is that of the value 0.
+/// Converts the name of a value in the `.proto` file. `unspecified` is the name of the value 0.
 fn name(value: &str, unspecified: &str) -> String {
     if value == unspecified {
         return "unknown".to_owned();

@@ -17,6 +17,8 @@ const fn bounds() -> [u64; BUCKETS - 1] {
     bounds[1] = 122;
     let mut at = 2;
     while at < bounds.len() {
+        // Each bound is 1.5 times the bound two places before. That gives the factor 1.22 between
+        // neighbours, which is the square root of 1.5, without floating-point numbers.
         bounds[at] = bounds[at - 2] * 3 / 2;
         at += 1;
     }

@@ -9,6 +9,9 @@ pub const PROBES_KEY: &str = "trimtab.probes";
 /// What [`parse`] accepts, for error messages.
 pub const RULE: &str = "/PATH or :PORT/PATH, with at most 200 of [A-Za-z0-9/._~-] in the path";
 
+/// The longest path, in bytes.
+const PATH_BYTES_MAX: usize = 200;
+
 /// Returns the port, if the value has one, and the path. `None` if it breaks [`RULE`].
 ///
 /// ```
@@ -24,7 +27,7 @@ pub fn parse(value: &str) -> Option<(Option<u16>, &str)> {
     };
 
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/._~-".contains(&byte);
-    (path.len() <= 200 && path.bytes().all(is_allowed)).then_some((port, path))
+    (path.len() <= PATH_BYTES_MAX && path.bytes().all(is_allowed)).then_some((port, path))
 }
 
 /// Parses `:PORT`. `None` if the port is 0, or has more than five digits.

@@ -1,6 +1,6 @@
 //! The metadata in which the sync tells the registry about a Pod.
 
-/// The hash of its template. A rolling update changes it.
+/// The hash of the Pod's template. A rolling update changes the hash.
 pub const TEMPLATE_KEY: &str = "trimtab.template";
 
 /// Why a container does not run, or has ended last, such as `CrashLoopBackOff after OOMKilled`.

@@ -31,7 +31,8 @@ pub fn sort_by_urgency(services: &mut [DescribeResponse]) {
     let with_symptoms: HashSet<&String> = causes.values().collect();
 
     services.sort_by_cached_key(|service| {
-        // A cause can have a cause itself.
+        // A cause can have a cause itself. The last service in that chain is the root cause, and
+        // `depth` is the distance to it.
         let chain = std::iter::successors(Some(&service.service), |name| causes.get(*name));
         let (depth, root) = chain
             .take(CAUSE_CHAIN_MAX)

@@ -50,8 +50,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// for it.
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
-/// The end of the file in which the newest change is looked for after a restart. Refused requests
-/// can fill megabytes.
+/// The number of bytes at the end of the file that are searched for the newest change after a
+/// restart. It is large, because refused requests can fill megabytes after that change.
 const TAIL_BYTES: u64 = 16 << 20;
 
 /// The handle of the audit file. Clones write to the same file. The default writes nothing.
@@ -63,7 +63,7 @@ struct Inner {
     queue: Sender<Entry>,
     shared: Arc<Shared>,
     /// The revision up to which changes were queued. `None`: not known yet.
-    written: Mutex<Option<Revision>>,
+    queued_revision: Mutex<Option<Revision>>,
 }
 
 #[derive(Debug)]
@@ -83,9 +83,11 @@ struct Shared {
 
 #[derive(Debug)]
 enum Entry {
-    /// The cluster to which the next changes belong. The answer is its newest revision in the file.
+    /// Names the cluster to which the next changes belong. The thread answers with the newest
+    /// revision of that cluster in the file.
     Cluster(u64, oneshot::Sender<Option<Revision>>),
-    /// Dropped when the thread has tried to write all earlier lines.
+    /// A request to flush. The thread drops the sender when it has tried to write all earlier
+    /// lines.
     Flush(oneshot::Sender<()>),
     Route(Arc<RouteChange>),
     Change(Arc<ClusterChange>),
@@ -103,7 +105,7 @@ impl Entry {
         }
     }
 
-    /// The number of its lines, at most.
+    /// The maximum number of lines that the entry adds to the file.
     fn lines(&self) -> usize {
         match self {
             Entry::Instances(change) => change.instances.len(),
@@ -144,7 +146,7 @@ impl Audit {
         Ok(Audit(Some(Arc::new(Inner {
             queue,
             shared,
-            written: Mutex::default(),
+            queued_revision: Mutex::default(),
         }))))
     }
 
@@ -154,7 +156,7 @@ impl Audit {
         let (sender, newest) = oneshot::channel();
         inner.send(Entry::Cluster(cluster, sender));
         if let Ok(Ok(newest)) = timeout(BLOCKED_AFTER, newest).await {
-            *inner.written.lock() = newest;
+            *inner.queued_revision.lock() = newest;
         }
     }
 
@@ -168,7 +170,7 @@ impl Audit {
         }
     }
 
-    /// Writes the changes that it has not written yet.
+    /// Queues a line for each change among `events` that was not queued before.
     pub(crate) fn applied(&self, registry: &Registry, events: &[Event]) {
         self.queue_new_changes(registry, || {
             let changes = events.iter().filter_map(|event| match event {
@@ -181,8 +183,8 @@ impl Audit {
         });
     }
 
-    /// Writes the changes of a snapshot that it has not written yet. A snapshot has no changes of
-    /// instances.
+    /// Queues a line for each change in a snapshot that was not queued before. A snapshot has no
+    /// changes of instances.
     pub(crate) fn restored(&self, registry: &Registry) {
         self.queue_new_changes(registry, || {
             let services = registry.services().flat_map(|service| {
@@ -200,10 +202,12 @@ impl Audit {
     fn queue_new_changes(&self, registry: &Registry, changes: impl FnOnce() -> Vec<Entry>) {
         let Some(inner) = &self.0 else { return };
 
+        // If it is not known where the file ends, only changes after this call are written. The
+        // revision never decreases, so a change that is applied again gets no second line.
         let applied = registry.applied().revision();
-        let mut written = inner.written.lock();
-        let before = written.unwrap_or(applied);
-        *written = Some(applied.max(before));
+        let mut queued_revision = inner.queued_revision.lock();
+        let before = queued_revision.unwrap_or(applied);
+        *queued_revision = Some(applied.max(before));
 
         for entry in changes() {
             if entry.revision() > before {
@@ -245,13 +249,15 @@ impl Inner {
     fn send(&self, entry: Entry) {
         let lines = entry.lines();
         let queued = &self.shared.queued;
+        // A full queue drops lines, so that the sender never waits for the disk. Entries without
+        // lines always pass, because their senders wait for an answer.
         if lines > 0 && queued.load(Ordering::Relaxed) + lines > QUEUE_MAX {
             self.shared.drop_lines(lines);
             return;
         }
 
         queued.fetch_add(lines, Ordering::Relaxed);
-        // Fails only if the thread has ended, with the process.
+        // Sending fails only if the thread has ended, which happens when the process ends.
         let _ = self.queue.send(entry);
     }
 }
@@ -263,7 +269,8 @@ impl Shared {
             .fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// Runs an operation on the file. If it blocks, the cluster has an alarm.
+    /// Runs an operation on the file, and records when it began. So [`Audit::problem`] can report
+    /// an operation that blocks.
     fn with_file<T>(&self, operation: impl FnOnce(&Path) -> T) -> T {
         *self.waits_since.lock() = Some(Instant::now());
         let result = operation(&self.path);
@@ -317,7 +324,7 @@ impl Writer {
             Entry::Cluster(cluster, answer) => {
                 self.cluster = cluster;
                 let newest = self.shared.with_file(|path| newest_revision(path, cluster));
-                // Fails if the replica has started without it.
+                // Sending fails if the replica has stopped waiting, and started without the answer.
                 let _ = answer.send(newest);
             }
             Entry::Flush(done) => {
@@ -357,8 +364,8 @@ impl Writer {
     }
 
     fn write(&mut self, now: Instant) {
-        let waits = |failed_at| now.duration_since(failed_at) < INTERVAL;
-        if self.unwritten.is_empty() || self.failed_at.is_some_and(waits) {
+        let is_recent = |failed_at| now.duration_since(failed_at) < INTERVAL;
+        if self.unwritten.is_empty() || self.failed_at.is_some_and(is_recent) {
             return;
         }
 
@@ -372,6 +379,7 @@ impl Writer {
         };
         self.failed_at = problem.as_ref().map(|_| now);
 
+        // Only the first of consecutive failures is logged, because the write is tried each second.
         let mut before = self.shared.problem.lock();
         if let (None, Some(problem)) = (&*before, &problem) {
             tracing::warn!(problem, "cannot write the audit file; changes continue");
@@ -400,7 +408,8 @@ fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
     let length = file.metadata()?.len();
     file.write_all(bytes).inspect_err(|_| {
-        // Fails only if the file was replaced by something else.
+        // Removes the part that was written, because the next attempt writes all bytes again. This
+        // fails only if the path is no longer a regular file.
         let _ = file.set_len(length);
     })
 }
@@ -408,12 +417,12 @@ fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// The revision of the newest change of a cluster at the end of the file.
 fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
     #[derive(Deserialize)]
-    struct Written {
+    struct ChangeLine {
         cluster: String,
         revision: u64,
     }
 
-    // To open a named pipe would block.
+    // Only a regular file is read, because opening a named pipe would block.
     let length = fs::metadata(path).ok().filter(Metadata::is_file)?.len();
     let mut file = File::open(path).ok()?;
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))
@@ -422,7 +431,7 @@ fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
     file.read_to_end(&mut tail).ok()?;
 
     let lines = tail.split(|byte| *byte == b'\n').rev();
-    let mut written = lines.filter_map(|line| serde_json::from_slice::<Written>(line).ok());
-    let newest = written.find(|line| line.cluster == format!("{cluster:016x}"))?;
+    let mut changes = lines.filter_map(|line| serde_json::from_slice::<ChangeLine>(line).ok());
+    let newest = changes.find(|line| line.cluster == format!("{cluster:016x}"))?;
     Some(Revision(newest.revision))
 }

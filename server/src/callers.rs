@@ -47,7 +47,7 @@ pub(crate) struct Callers {
     pub(crate) views: Arc<Views>,
     /// The callers that are connected to this replica, with their acks.
     pub(crate) connected: Arc<ConnectedCallers>,
-    /// The calls that they have reported.
+    /// The calls that the connected callers have reported.
     pub(crate) reports: Arc<Reports>,
     pub(crate) disruptions: Arc<Disruptions>,
     /// Notices when callers lose their replica.
@@ -82,7 +82,8 @@ impl CallerStores {
 }
 
 impl Callers {
-    /// `is_restart`: the data directory is from an earlier run, whose callers may still return.
+    /// Creates the state and starts its tasks. `is_restart` says whether the data directory is from
+    /// an earlier run, whose callers may still return.
     pub(crate) fn start(
         tasks: &Supervisor,
         cluster: &Arc<Cluster>,
@@ -160,7 +161,8 @@ impl Callers {
         );
     }
 
-    /// The release whose instances run on this host, if no others do. It may be a few seconds old.
+    /// The release whose instances run on this host, if no instances of other releases do. The
+    /// result may be a few seconds old.
     pub(crate) fn release_at(&self, host: IpAddr) -> Option<PartOf> {
         self.hosts
             .get(|| self.cluster.raft.registry())

@@ -26,7 +26,8 @@ mod version;
 /// need a few seconds to register again.
 pub const NEW_FOR: Duration = Duration::from_secs(10);
 
-/// The handle of this part.
+/// The state that the other parts of a replica need of the cluster: Raft, the peers, and the
+/// readiness.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     /// The id of this replica.
@@ -54,7 +55,7 @@ pub(crate) struct Cluster {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Startup {
     pub(crate) at: Instant,
-    /// Whether it has created the cluster.
+    /// Whether this process has created the cluster.
     pub(crate) is_new_cluster: bool,
     /// After a restore: the time that instances get to register again.
     pub(crate) settles_for: Option<Duration>,

@@ -120,17 +120,7 @@ impl ServeArgs {
 
         let peers = parse_peers(self.peers.as_deref().unwrap_or_default())?;
         let advertise = advertised(id, self.advertise.clone(), &peers)?;
-        let listen = match (self.listen, &advertise) {
-            (Some(listen), _) => listen,
-            (None, Some(advertised)) => advertised.parse().map_err(|_| {
-                invalid(
-                    "--advertise",
-                    advertised.clone(),
-                    "not an IP address with a port; set --listen too",
-                )
-            })?,
-            (None, None) => SocketAddr::from(([127, 0, 0, 1], 7070)),
-        };
+        let listen = self.listen_address(advertise.as_deref())?;
         let listeners = self.check_listeners(listen)?;
 
         let advertise = match advertise {
@@ -161,19 +151,10 @@ impl ServeArgs {
         if snapshot_every == 0 {
             return Err(invalid("--snapshot-every", "0", "at least 1 entry"));
         }
-        if let Some(mib) = self.memory_limit
-            && !MEMORY_MIB.contains(&mib)
-        {
-            let rule = "must be 64 to 1048576; the unit is MiB";
-            return Err(invalid("--memory-limit", mib.to_string(), rule));
-        }
+        let memory_limit = memory_limit_bytes(self.memory_limit)?;
 
         let http_hosts = self.http_hosts.unwrap_or_default();
-        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
-        if let Some(host) = http_hosts.iter().find(|host| !host.chars().all(is_allowed)) {
-            let rule = "must be a host name, without scheme, port or wildcard";
-            return Err(invalid("--http-hosts", host.clone(), rule));
-        }
+        check_http_hosts(&http_hosts)?;
 
         let eureka = EurekaSettings {
             plain_text: self.eureka_plain_text.unwrap_or_default(),
@@ -201,7 +182,7 @@ impl ServeArgs {
             join,
             data_dir: self.data_dir.unwrap_or_else(default_dir),
             snapshot_every,
-            memory_limit: self.memory_limit.map(|mib| mib.saturating_mul(1 << 20)),
+            memory_limit,
             leases,
             tls,
             audit: self.audit,
@@ -219,6 +200,19 @@ impl ServeArgs {
             dropped_log_lines: Arc::default(),
             election_timeout,
         })
+    }
+
+    /// The address of the main port: `--listen`, or else the advertised address, or else the
+    /// default.
+    fn listen_address(&self, advertise: Option<&str>) -> Result<SocketAddr, ConfigError> {
+        match (self.listen, advertise) {
+            (Some(listen), _) => Ok(listen),
+            (None, Some(address)) => address.parse().map_err(|_| {
+                let rule = "not an IP address with a port; set --listen too";
+                invalid("--advertise", address, rule)
+            }),
+            (None, None) => Ok(SocketAddr::from(([127, 0, 0, 1], 7070))),
+        }
     }
 
     /// Checks that the listen addresses differ, and that only `--insecure` opens them to other
@@ -249,6 +243,7 @@ impl ServeArgs {
                 });
             }
 
+            // With port 0 the system chooses a free port for each listener, so those never collide.
             let is_same = |(_, other): &&(_, SocketAddr)| *other == address && address.port() != 0;
             if let Some((other, _)) = taken.iter().find(is_same) {
                 let rule = format!("{other} has this address already; use another port");
@@ -267,18 +262,8 @@ impl ServeArgs {
 
     fn tls_settings(&self) -> Result<Option<TlsSettings>, ConfigError> {
         let Some(directory) = &self.tls else {
-            let needs_tls = [
-                ("--role-mapping", self.role_mapping.is_some()),
-                ("--expired-grace", self.expired_grace.is_some()),
-                ("--revoked", self.revoked.is_some()),
-                ("--deploying-sources", self.deploying_sources.is_some()),
-                ("--allow-anonymous", self.allow_anonymous),
-                ("--allow-plain-text", self.allow_plain_text),
-            ];
-            return match needs_tls.into_iter().find(|(_, is_set)| *is_set) {
-                Some((setting, _)) => Err(invalid(setting, "set", "it needs --tls")),
-                None => Ok(None),
-            };
+            self.refuse_tls_options()?;
+            return Ok(None);
         };
         if self.insecure {
             let rule =
@@ -334,6 +319,22 @@ impl ServeArgs {
             allow_plain_text: self.allow_plain_text,
             allow_anonymous: self.allow_anonymous,
         }))
+    }
+
+    /// Refuses the settings that have no effect without `--tls`.
+    fn refuse_tls_options(&self) -> Result<(), ConfigError> {
+        let needs_tls = [
+            ("--role-mapping", self.role_mapping.is_some()),
+            ("--expired-grace", self.expired_grace.is_some()),
+            ("--revoked", self.revoked.is_some()),
+            ("--deploying-sources", self.deploying_sources.is_some()),
+            ("--allow-anonymous", self.allow_anonymous),
+            ("--allow-plain-text", self.allow_plain_text),
+        ];
+        match needs_tls.into_iter().find(|(_, is_set)| *is_set) {
+            Some((setting, _)) => Err(invalid(setting, "set", "it needs --tls")),
+            None => Ok(()),
+        }
     }
 
     /// Loads the certificate of this replica. The error names the command that makes the files.
@@ -399,6 +400,27 @@ impl ServeArgs {
         }
         Ok(settings)
     }
+}
+
+/// Checks `--memory-limit`, and converts it from MiB to bytes.
+fn memory_limit_bytes(mib: Option<usize>) -> Result<Option<usize>, ConfigError> {
+    let Some(mib) = mib else {
+        return Ok(None);
+    };
+    if !MEMORY_MIB.contains(&mib) {
+        let rule = "must be 64 to 1048576; the unit is MiB";
+        return Err(invalid("--memory-limit", mib.to_string(), rule));
+    }
+    Ok(Some(mib.saturating_mul(1 << 20)))
+}
+
+fn check_http_hosts(hosts: &[String]) -> Result<(), ConfigError> {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
+    if let Some(host) = hosts.iter().find(|host| !host.chars().all(is_allowed)) {
+        let rule = "must be a host name, without scheme, port or wildcard";
+        return Err(invalid("--http-hosts", host.clone(), rule));
+    }
+    Ok(())
 }
 
 fn parse_duration(

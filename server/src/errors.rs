@@ -54,7 +54,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
     details.into_status(Code::FailedPrecondition, message)
 }
 
-/// The status of a check that `force` overrules.
+/// The status for a refusal that `force` overrules.
 pub(crate) fn unless_forced(reason: Reason, message: String) -> Status {
     refusal(reason, message, &["force"])
 }
@@ -64,6 +64,7 @@ pub(crate) fn unless_overruled(field: &str, message: String) -> Status {
     refusal(Reason::Refused, message, &[field])
 }
 
+/// The FAILED_PRECONDITION status. `overrides` names the fields of the request that overrule it.
 fn refusal(reason: Reason, message: String, overrides: &[&str]) -> Status {
     ErrorDetails::new(reason, overrides).into_status(Code::FailedPrecondition, message)
 }

@@ -308,7 +308,8 @@ impl Node {
 }
 
 fn open_storage(config: &Config, has_log: bool) -> Result<Storage, StorageError> {
-    // The file of callers shows that the directory was in use, so its log is lost.
+    // The file of callers shows that the directory was in use. If there is no log, the log was
+    // lost, and the replica must not start as if it were new.
     if !has_log && config.data_dir.join(CALLERS_FILE).exists() {
         return Err(StorageError::NoLog {
             path: config.data_dir.clone(),

@@ -41,10 +41,16 @@ pub(crate) struct Supervisor {
 /// The panics of the tasks.
 #[derive(Debug, Default)]
 pub struct TaskFailures {
-    /// The time and the message of the last panic of each task that was restarted.
-    restarted: Mutex<BTreeMap<&'static str, (Instant, String)>>,
+    /// The last panic of each task that was restarted, by the name of the task.
+    restarted: Mutex<BTreeMap<&'static str, LastPanic>>,
     /// Why the replica must stop.
     fatal: watch::Sender<Option<String>>,
+}
+
+#[derive(Debug)]
+struct LastPanic {
+    at: Instant,
+    message: String,
 }
 
 impl Supervisor {
@@ -131,6 +137,8 @@ impl Supervisor {
             let mut started = Instant::now();
             while let Err(panic) = AssertUnwindSafe(start()).catch_unwind().await {
                 failures.record_restart(name, panic.as_ref());
+                // A task that ran for a long time is not in a loop of panics, so it is restarted
+                // after the shortest pause.
                 if started.elapsed() > SHOWN_FOR {
                     backoff.reset();
                 }
@@ -159,9 +167,13 @@ impl TaskFailures {
             error = message,
             "a task has panicked, and is restarted"
         );
-        self.restarted
-            .lock()
-            .insert(name, (Instant::now(), message));
+        self.restarted.lock().insert(
+            name,
+            LastPanic {
+                at: Instant::now(),
+                message,
+            },
+        );
     }
 
     /// The name and the panic message of each task that was restarted in the last ten minutes.
@@ -169,8 +181,8 @@ impl TaskFailures {
         let restarted = self.restarted.lock();
         restarted
             .iter()
-            .filter(|(_, (at, _))| at.elapsed() < SHOWN_FOR)
-            .map(|(name, (_, message))| (*name, message.clone()))
+            .filter(|(_, panic)| panic.at.elapsed() < SHOWN_FOR)
+            .map(|(name, panic)| (*name, panic.message.clone()))
             .collect()
     }
 

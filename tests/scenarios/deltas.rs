@@ -224,7 +224,7 @@ impl Stage {
     fn look(&mut self) {
         let context = Context::from_waker(Waker::noop());
         while let Poll::Ready(news) = self.watching.poll_update(&context) {
-            let response = news.arrived(false).expect("decodes");
+            let response = news.decoded(false).expect("decodes");
             self.deltas += usize::from(matches!(response.kind, Some(Answer::Delta(_))));
             self.backlog.push(response.clone());
             self.held = apply(self.held.take(), response);

@@ -21,7 +21,7 @@ pub type ServerStream = Either<TlsStream<LimitedSocket>, TcpStream>;
 /// First byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 
-/// The bytes that are read of a connection that is refused.
+/// The maximum number of bytes that are read and discarded from a refused client without TLS.
 const REFUSED_READ_MAX: u64 = 64 * 1024;
 
 /// An HTTP/2 GOAWAY frame, after empty SETTINGS. Its text appears in the errors of gRPC clients.
@@ -49,7 +49,7 @@ pub struct RefusedClient {
     error: io::Error,
 }
 
-/// The certificates that the client has sent. `None`: it has none.
+/// The certificates that the client has sent. Returns `None` without TLS, or if it has sent none.
 pub fn client_chain(stream: &ServerStream) -> Option<CertificateChain> {
     let Either::Left(stream) = stream else {
         return None;
@@ -95,14 +95,18 @@ pub async fn accept(
     }
 
     let loaded = credentials.current_for_server();
-    let refused = Arc::default();
-    let config = loaded.server_config(options.protocols, options.allow_anonymous, &refused);
+    let refused_identity = Arc::default();
+    let config = loaded.server_config(
+        options.protocols,
+        options.allow_anonymous,
+        &refused_identity,
+    );
     let config = Arc::new(config.map_err(io::Error::other)?);
 
     let accepted = TlsAcceptor::from(config)
         .accept(LimitedSocket::new(stream))
         .await;
-    let mut stream = accepted.map_err(|error| match refused.get().cloned() {
+    let mut stream = accepted.map_err(|error| match refused_identity.get().cloned() {
         Some(identity) => io::Error::other(RefusedClient { identity, error }),
         None => error,
     })?;

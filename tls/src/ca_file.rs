@@ -16,7 +16,7 @@ use crate::directory::TlsError;
 use crate::provider::PROVIDER;
 use crate::verify::{Expected, Revoked, ServerVerifier};
 
-/// The maximum size of a certificate file. That of all public CAs has 200 KB.
+/// The maximum size of a certificate file. A bundle of all public CAs has 200 KB.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// The CAs of servers that do not belong to the cluster. Such servers are verified by host name.
@@ -24,7 +24,14 @@ const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub struct CaFile {
     path: PathBuf,
     /// The newest valid contents.
-    loaded: Mutex<(Vec<u8>, Arc<RootCertStore>)>,
+    loaded: Mutex<LoadedCas>,
+}
+
+#[derive(Debug)]
+struct LoadedCas {
+    /// The bytes of the file, to notice a change without parsing it.
+    contents: Vec<u8>,
+    roots: Arc<RootCertStore>,
 }
 
 impl CaFile {
@@ -34,7 +41,7 @@ impl CaFile {
         let roots = Arc::new(roots(path, &contents)?.0);
         Ok(CaFile {
             path: path.to_owned(),
-            loaded: Mutex::new((contents, roots)),
+            loaded: Mutex::new(LoadedCas { contents, roots }),
         })
     }
 
@@ -66,16 +73,16 @@ impl CaFile {
     fn current(&self) -> Arc<RootCertStore> {
         let mut loaded = self.loaded.lock();
         let changed = read(&self.path).and_then(|contents| {
-            if contents != loaded.0 {
+            if contents != loaded.contents {
                 let roots = Arc::new(roots(&self.path, &contents)?.0);
-                *loaded = (contents, roots);
+                *loaded = LoadedCas { contents, roots };
             }
             Ok(())
         });
         if let Err(error) = changed {
             tracing::warn!(%error, "the CA file cannot be used; the earlier CAs stay in use");
         }
-        Arc::clone(&loaded.1)
+        Arc::clone(&loaded.roots)
     }
 }
 

@@ -81,7 +81,8 @@ impl Certificate {
         })
     }
 
-    /// How long it is valid after it was issued, in seconds: without [`CLOCK_DIFFERENCE`].
+    /// How long the certificate is valid after it was issued, in seconds. The time by which it was
+    /// backdated, [`CLOCK_DIFFERENCE`], does not count.
     pub fn lifetime(&self) -> u64 {
         let whole = self.not_after - self.not_before.min(self.not_after);
         whole - CLOCK_DIFFERENCE.as_secs().min(whole / 2)

@@ -64,7 +64,7 @@ fn why_server_is_refused(error: &CertificateError) -> String {
             "the extended key usage of the server's certificate lacks serverAuth".to_owned()
         }
         CertificateError::Revoked => "the identity of the server was revoked".to_owned(),
-        // Two CAs can have the same name.
+        // The signature is bad if an unknown CA has the same name as a trusted one.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             format!("no CA of {CA_FILE} has signed the certificate of the server")
         }
@@ -139,7 +139,7 @@ impl Connector {
     /// `allow_plain_text`: connects without TLS if the server does not speak TLS.
     pub fn new(credentials: Credentials, expected: Expected, allow_plain_text: bool) -> Connector {
         let mut http = HttpConnector::new();
-        // Otherwise each handshake takes 40 ms longer.
+        // With Nagle's algorithm, each handshake takes 40 ms longer.
         http.set_nodelay(true);
         Connector {
             http,

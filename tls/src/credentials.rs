@@ -69,15 +69,15 @@ struct Settings {
 /// Valid contents of the files.
 #[derive(Debug)]
 pub struct Loaded {
-    /// The certificate. Its `not_after` is the end of its path to a CA, which can be earlier than
-    /// its own end.
+    /// The certificate of this process. Its `not_after` is the expiry of its path to a CA, which is
+    /// earlier than its own if an intermediate CA expires first.
     certificate: Certificate,
-    /// The beginning of this path, in seconds since 1970.
+    /// When the path of the certificate to a CA becomes valid, in seconds since 1970.
     valid_from: u64,
     allows_server_auth: bool,
-    /// The validity of the CA at the end of the path.
+    /// The validity of the trusted CA to which the path of the certificate leads.
     ca_validity: Validity,
-    /// Whether a trusted CA ends later than that one.
+    /// Whether another trusted CA expires later than the CA of the certificate.
     has_next_ca: bool,
     key: Arc<SingleCertAndKey>,
     roots: Arc<RootCertStore>,
@@ -126,7 +126,7 @@ impl Credentials {
         self.current()
     }
 
-    /// Why changed files are not used. `None`: they are.
+    /// Why changed files are not used. Returns `None` if the newest files are in use.
     pub fn problem(&self) -> Option<TlsError> {
         self.files().problem()
     }
@@ -146,9 +146,9 @@ impl Credentials {
         self.inner.settings.revoked.subscribe()
     }
 
-    /// Clients that tried to connect within the last minutes, with a certificate whose grace period
-    /// is over: their identity and the end of the certificate, in seconds since 1970. Without
-    /// revoked ones, which need no new one.
+    /// The clients that tried to connect within the last minutes, with a certificate whose grace
+    /// period is over. Each has its identity and the expiry of its certificate, in seconds since
+    /// 1970. Revoked clients are left out, because they need no new certificate.
     pub fn expired_clients(&self) -> Vec<(Identity, u64)> {
         let mut expired = self.inner.settings.expired.recent();
         expired.retain(|(identity, _)| !self.is_revoked(identity));
@@ -200,8 +200,8 @@ impl Loaded {
         })
     }
 
-    /// The certificate of the other side, which was verified for `usage`. It ends with its path to
-    /// a CA.
+    /// Parses the certificate of the other side, which was verified for `usage`. The `not_after` of
+    /// the result is the expiry of its path to a CA.
     pub(crate) fn peer_certificate(
         &self,
         chain: &[CertificateDer<'_>],
@@ -211,8 +211,9 @@ impl Loaded {
         let (leaf, intermediates) = parts.map_err(io::Error::other)?;
         let mut certificate = Certificate::parse(leaf).map_err(io::Error::other)?;
 
-        // Usually no intermediate CA ends earlier, and no signature must be verified again.
-        if path::ends(leaf, intermediates).len() > 1 {
+        // The search for the path verifies the signatures again. It is needed only in the rare case
+        // that an intermediate CA expires before the certificate.
+        if path::expiries(leaf, intermediates).len() > 1 {
             let path = path::best(leaf, intermediates, &self.roots, usage, now(), |_| 0);
             certificate.not_after = path.map_err(io::Error::other)?.validity.not_after;
         }
@@ -224,7 +225,7 @@ impl Loaded {
         self.roots.len()
     }
 
-    /// Whether this has all CAs of `earlier`.
+    /// Whether these files trust every CA that `earlier` trusts.
     pub fn trusts_all_cas_of(&self, earlier: &Loaded) -> bool {
         let mut cas = earlier.roots.roots.iter();
         cas.all(|ca| self.roots.roots.contains(ca))
@@ -241,7 +242,8 @@ impl Loaded {
         let Some((certificate, intermediates)) = client.0.split_first() else {
             return false;
         };
-        let Ok(verifier) = self.client_verifier(false, &Arc::default()) else {
+        let allow_anonymous = false;
+        let Ok(verifier) = self.client_verifier(allow_anonymous, &Arc::default()) else {
             return false;
         };
 
@@ -249,14 +251,15 @@ impl Loaded {
         verified.is_ok()
     }
 
-    /// The end of the CA that has signed the certificate, in seconds since 1970.
+    /// The expiry of the CA that has signed the certificate, in seconds since 1970.
     pub fn ca_not_after(&self) -> u64 {
         self.ca_validity.not_after
     }
 
     /// The time from which all processes should trust the next CA, in seconds since 1970.
-    /// `u64::MAX`: this process trusts it already, and its certificate must be renewed before its
-    /// CA ends.
+    ///
+    /// Returns `u64::MAX` if nothing is due: this process trusts the next CA already, and its
+    /// certificate does not outlast the current CA.
     pub fn ca_renewal_due(&self) -> u64 {
         let Validity {
             not_before,
@@ -292,21 +295,25 @@ impl Loaded {
         Ok(config)
     }
 
-    /// The settings for an accepted connection. `protocols` are those for ALPN. `is_optional`:
-    /// clients without a certificate are accepted. `refused` gets the identity if the certificate
-    /// has expired or was revoked.
+    /// The settings for one accepted connection.
+    ///
+    /// `protocols` are offered with ALPN. With `allow_anonymous`, clients without a certificate are
+    /// accepted. `refused_identity` receives the identity of the client if its certificate has
+    /// expired or was revoked.
     pub(crate) fn server_config(
         &self,
         protocols: &[&str],
-        is_optional: bool,
-        refused: &Arc<OnceLock<Identity>>,
+        allow_anonymous: bool,
+        refused_identity: &Arc<OnceLock<Identity>>,
     ) -> Result<ServerConfig, String> {
+        // `ClientVerifier` refuses expired and revoked certificates only with TLS 1.3.
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| error.to_string())?
-            .with_client_cert_verifier(self.client_verifier(is_optional, refused)?)
+            .with_client_cert_verifier(self.client_verifier(allow_anonymous, refused_identity)?)
             .with_cert_resolver(Arc::clone(&self.key) as _);
 
+        // Sessions are not resumed, because that would skip the verification of the client.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         config.max_fragment_size = Some(RECORD_BYTES);
@@ -319,12 +326,12 @@ impl Loaded {
 
     fn client_verifier(
         &self,
-        is_optional: bool,
-        refused: &Arc<OnceLock<Identity>>,
+        allow_anonymous: bool,
+        refused_identity: &Arc<OnceLock<Identity>>,
     ) -> Result<Arc<ClientVerifier>, String> {
         let roots = Arc::clone(&self.roots);
         let mut builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER));
-        if is_optional {
+        if allow_anonymous {
             builder = builder.allow_unauthenticated();
         }
 
@@ -333,8 +340,8 @@ impl Loaded {
             max_grace: self.max_grace,
             revoked: self.revoked.clone(),
             expired: self.expired.clone(),
-            verified: OnceLock::new(),
-            refused: Arc::clone(refused),
+            verdict: OnceLock::new(),
+            refused_identity: Arc::clone(refused_identity),
         }))
     }
 }

@@ -17,8 +17,8 @@ use crate::certificate::CLOCK_DIFFERENCE;
 use crate::credentials::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use crate::roles::{Role, TRUST_DOMAIN};
 
-/// An open directory. Its path stays the same directory, also if another user replaces it
-/// meanwhile.
+/// An open directory. On Linux, its [`path`](Self::path) keeps leading to this directory, even if
+/// another user renames or replaces the directory meanwhile.
 #[derive(Debug)]
 pub struct OpenDirectory {
     _file: fs::File,
@@ -184,8 +184,8 @@ impl Issued {
         replace_files(directory, &files)
     }
 
-    /// The CAs of a directory in PEM, if they include that of this certificate. Otherwise only that
-    /// one.
+    /// The CAs that a directory should trust, in PEM. These are its current CAs if they include the
+    /// CA of this certificate, and otherwise only that CA.
     pub fn trusted_in(&self, directory: &Path) -> String {
         let trusted = read_cas(directory).filter(|cas| cas.contains(self.ca.trim()));
         trusted.unwrap_or_else(|| self.ca.clone())
@@ -202,10 +202,13 @@ pub fn replace_files(directory: &Path, files: &[(&str, &[u8])]) -> io::Result<()
     let temporary = |name: &str| directory.join(format!(".{name}.new"));
     for (name, contents) in files {
         let new = temporary(name);
+        // An interrupted run may have left this file. If it cannot be removed, `write_new` fails.
         let _ = fs::remove_file(&new);
         let _file = write_new(&new, contents)?;
-        // Root may renew the files of a service. Its user can replace a path by a link, but not
-        // an open file. If this fails, the files stay those of this user.
+
+        // Root may renew the files of a service, so the new file gets the owner of the old one. The
+        // owner is set on the open file, because the user of the service could replace the path by
+        // a link to any other file. If that fails, the file keeps belonging to this user.
         #[cfg(unix)]
         if let Ok(old) = fs::symlink_metadata(directory.join(name)) {
             use std::os::unix::fs::{MetadataExt as _, fchown};
@@ -219,7 +222,8 @@ pub fn replace_files(directory: &Path, files: &[(&str, &[u8])]) -> io::Result<()
     sync_directory(directory)
 }
 
-/// The name has a part of the public key, so that CAs of different clusters have different names.
+/// The parameters of a CA. Its name has a part of the public key, so that CAs of different clusters
+/// have different names.
 fn ca_parameters(key: &KeyPair) -> Result<CertificateParams, rcgen::Error> {
     let id: String = key
         .public_key_raw()
@@ -262,13 +266,17 @@ fn read_cas(directory: &Path) -> Option<String> {
     String::from_utf8(cas).ok()
 }
 
-/// Checks that only this user and root can write to a directory.
+/// Checks that a directory belongs to this user or to root, and is not writable by all users. The
+/// permissions of its group are not checked.
 #[cfg(unix)]
 fn check_is_private(directory: &Path) -> io::Result<()> {
     use std::os::unix::fs::MetadataExt as _;
+    const ROOT: u32 = 0;
+    const WRITABLE_BY_ALL: u32 = 0o002;
+
     let user = rustix::process::geteuid().as_raw();
-    let found = fs::metadata(directory)?;
-    if [0, user].contains(&found.uid()) && found.mode() & 0o002 == 0 {
+    let metadata = fs::metadata(directory)?;
+    if [ROOT, user].contains(&metadata.uid()) && metadata.mode() & WRITABLE_BY_ALL == 0 {
         Ok(())
     } else {
         Err(io::Error::other(

@@ -15,7 +15,7 @@ const HANDSHAKE_BYTES_MAX: usize = 40 << 10;
 #[derive(Debug)]
 pub struct LimitedSocket {
     socket: TcpStream,
-    /// `None` after the handshake.
+    /// The number of bytes that may still be read. `None` after the handshake.
     remaining: Option<usize>,
 }
 

@@ -65,9 +65,9 @@ pub(crate) fn check_count(intermediates: &[CertificateDer<'_>]) -> Result<(), Pa
     }
 }
 
-/// The times at which a path can end, the latest first: the end of the certificate, and earlier
-/// ends of intermediate CAs.
-pub(crate) fn ends(
+/// The times at which a path can expire, the latest first. A path expires with the first of its
+/// certificates, so these are the expiry of `certificate` and the earlier ones of `intermediates`.
+pub(crate) fn expiries(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
 ) -> Vec<UnixTime> {
@@ -75,46 +75,50 @@ pub(crate) fn ends(
         return Vec::new();
     };
 
-    let others = intermediates.iter().filter_map(Validity::from_der);
-    let mut ends: Vec<u64> = others
+    let ca_validities = intermediates.iter().filter_map(Validity::from_der);
+    let mut expiries: Vec<u64> = ca_validities
         .chain([leaf])
         .map(|validity| validity.not_after.min(leaf.not_after))
         .collect();
-    ends.sort_unstable_by_key(|end| Reverse(*end));
-    ends.dedup();
+    expiries.sort_unstable_by_key(|expiry| Reverse(*expiry));
+    expiries.dedup();
 
-    let time = |end| UnixTime::since_unix_epoch(Duration::from_secs(end));
-    ends.into_iter().map(time).collect()
+    let to_time = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+    expiries.into_iter().map(to_time).collect()
 }
 
-/// Returns the best path. Of those that have begun at `now`, it ends last. If none has begun, it
-/// begins first. `ca_ends` decides between paths that are equal in this.
+/// Returns the best path from `certificate` to one of `roots`.
+///
+/// Of the paths whose validity has begun at `now`, the best one expires last. If none has begun,
+/// the best one begins first. Between equal paths, the one with the greater `ca_expiry` wins.
 pub(crate) fn best(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     roots: &RootCertStore,
     usage: Usage,
     now: u64,
-    ca_ends: impl Fn(&TrustAnchor<'_>) -> u64,
+    ca_expiry: impl Fn(&TrustAnchor<'_>) -> u64,
 ) -> Result<Path, PathError> {
     check_count(intermediates)?;
     let parsed = EndEntityCert::try_from(certificate).map_err(PathError::Other)?;
 
     let found = RefCell::new(Vec::new());
-    // The error makes webpki continue with the next path.
+    // webpki stops at the first path that this callback accepts. To see all paths, the callback
+    // stores each one and then returns an error.
     let collect = |path: &VerifiedPath<'_>| {
         found.borrow_mut().extend(Path::from_verified(path));
         Err(Error::UnknownIssuer)
     };
 
     let mut cause = None;
-    // webpki verifies at one time. Each path that is ever valid is valid at its end.
-    for end in ends(certificate, intermediates) {
+    // webpki finds only the paths that are valid at one given time. A path that is ever valid is
+    // valid in its last second, so a search at each expiry finds all paths.
+    for expiry in expiries(certificate, intermediates) {
         let verified = parsed.verify_for_usage(
             PROVIDER.signature_verification_algorithms.all,
             &roots.roots,
             intermediates,
-            end,
+            expiry,
             usage.key_usage(),
             None,
             Some(&collect),
@@ -124,7 +128,11 @@ pub(crate) fn best(
 
     let best = found.into_inner().into_iter().max_by_key(|path: &Path| {
         let begins = path.validity.not_before.max(now);
-        (Reverse(begins), path.validity.not_after, ca_ends(&path.ca))
+        (
+            Reverse(begins),
+            path.validity.not_after,
+            ca_expiry(&path.ca),
+        )
     });
     best.ok_or(cause.unwrap_or(PathError::NeverValid))
 }
@@ -158,16 +166,18 @@ impl Usage {
         })
     }
 
-    /// `None`: the error depends on the time of the verification.
+    /// Translates an error of webpki. Returns `None` if the error says only that the path is not
+    /// valid at the time of the verification, because the path may be valid at another time.
     fn cause(self, error: Error) -> Option<PathError> {
-        Some(match error {
+        let cause = match error {
             Error::CertExpired { .. } | Error::CertNotValidYet { .. } => return None,
             Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => self.missing(),
-            // Two CAs can have the same name.
+            // The signature is invalid if an unknown CA has the same name as a trusted one.
             Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => PathError::UnknownIssuer,
             Error::NameConstraintViolation => PathError::NameConstraints,
             Error::CaUsedAsEndEntity => PathError::IsCa,
             error => PathError::Other(error),
-        })
+        };
+        Some(cause)
     }
 }

@@ -14,10 +14,12 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::ring::default_provider;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-/// The process may have another default provider.
+/// The provider of this crate. It is passed to rustls each time, because the program may have
+/// installed another default provider.
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = default_provider();
-    // The first is used. AES-128 takes less CPU time, and no known attack breaks it.
+    // The first cipher suite is the preferred one. AES-128 is moved there, because it takes less
+    // CPU time, and no known attack breaks it.
     let is_slower =
         |suite: &SupportedCipherSuite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256;
     provider.cipher_suites.sort_by_key(is_slower);

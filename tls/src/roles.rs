@@ -85,7 +85,8 @@ impl RoleMapping {
         builtin_role(identity)
     }
 
-    /// `None` if the identity belongs to another trust domain and no mapping names it.
+    /// The role of an identity. An identity of this trust domain that has no other role is a
+    /// reader. Returns `None` if the identity is outside the trust domain and no mapping names it.
     pub fn role(&self, identity: &Identity) -> Option<Role> {
         for mapping in &self.mappings {
             if let Some(role) = identity.names().find_map(|name| mapping.role_of(&name)) {
@@ -196,14 +197,16 @@ impl Mapping {
             return error("a pattern begins with spiffe://, dns: or group:");
         }
 
-        let names = segments(pattern).filter(|segment| *segment == NAME).count();
-        let whole = segments(pattern).all(|segment| segment == NAME || !segment.contains('{'));
-        let stars = segments(pattern).all(|segment| segment == "*" || !segment.contains('*'));
-        if !whole || !stars {
+        let placeholders = segments(pattern).filter(|segment| *segment == NAME).count();
+        let placeholders_are_whole =
+            segments(pattern).all(|segment| segment == NAME || !segment.contains('{'));
+        let stars_are_whole =
+            segments(pattern).all(|segment| segment == "*" || !segment.contains('*'));
+        if !placeholders_are_whole || !stars_are_whole {
             return error("{name} and * stand for a whole segment between two separators");
         }
 
-        match (role.contains(NAME), names) {
+        match (role.contains(NAME), placeholders) {
             (true, 1) | (false, 0) => Ok(Mapping {
                 role: role.to_owned(),
                 pattern: if pattern.starts_with("dns:") {
@@ -216,17 +219,19 @@ impl Mapping {
         }
     }
 
+    /// The role that this mapping gives to `name`. Returns `None` if the pattern does not match.
     fn role_of(&self, name: &str) -> Option<Role> {
-        let mut found = "";
+        let mut placeholder_value = "";
         let mut given = segments(name);
         for expected in segments(&self.pattern) {
             let segment = given.next()?;
-            // The owner of a wildcard certificate for `*.people.corp` is no person.
+            // `*` and the placeholder match only plain names. Otherwise the owner of a wildcard
+            // certificate for `*.people.corp` would get the role of a person.
             let is_name = !segment.is_empty() && segment.chars().all(is_allowed);
             match expected {
                 "*" | NAME if !is_name => return None,
                 "*" => {}
-                NAME => found = segment,
+                NAME => placeholder_value = segment,
                 literal if literal == segment => {}
                 _ => return None,
             }
@@ -236,7 +241,7 @@ impl Mapping {
         if given.next().is_some() {
             return None;
         }
-        Role::parse(&self.role.replace(NAME, found)).ok()
+        Role::parse(&self.role.replace(NAME, placeholder_value)).ok()
     }
 }
 

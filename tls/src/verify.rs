@@ -24,41 +24,40 @@ use crate::roles::{Role, RoleMapping};
 /// What a server must prove.
 #[derive(Clone, Debug)]
 pub enum Expected {
-    /// That it is a replica of the registry. `id` is its number, if it is known. A certificate that
-    /// gives no role is accepted if it is valid for the host name and `id` is not known.
+    /// The server is a replica of the registry. `id` is the number of the replica, if the client
+    /// knows it.
+    ///
+    /// If `id` is not known, a certificate that is valid for the host name is accepted too, unless
+    /// it was issued for a reader or has a role with more rights than a reader.
     Replica { roles: RoleMapping, id: Option<u64> },
-    /// Exactly this identity.
+    /// The server has exactly this identity.
     Identity(Identity),
-    /// The host name that the client connects to.
+    /// The certificate is valid for the host name that the client connects to.
     HostName,
 }
 
 impl Expected {
-    fn check(&self, found: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
-        let host_matches = || verify_server_name(&ParsedCertificate::try_from(found)?, host);
-        let identity = match Certificate::parse(found) {
-            Ok(certificate) => certificate.identity,
-            Err(_) if matches!(self, Expected::HostName) => return host_matches(),
-            Err(error) => return Err(refused(error)),
+    /// Checks that `certificate` belongs to the expected server. The caller verifies its signature.
+    fn check(&self, certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
+        let check_host = || verify_server_name(&ParsedCertificate::try_from(certificate)?, host);
+        let identity = match Certificate::parse(certificate) {
+            Ok(parsed) => parsed.identity,
+            // A certificate needs no identity to prove a host name, which may be an IP address.
+            Err(_) if matches!(self, Expected::HostName) => return check_host(),
+            Err(error) => return Err(certificate_error(error)),
         };
 
         match self {
-            Expected::HostName => host_matches(),
+            Expected::HostName => check_host(),
             Expected::Identity(expected) if identity == *expected => Ok(()),
-            Expected::Identity(expected) => Err(refused(WrongIdentity {
+            Expected::Identity(expected) => Err(certificate_error(WrongIdentity {
                 found: identity,
                 expected: expected.to_string(),
             })),
-            Expected::Replica { roles, id } => match (roles.role(&identity), id) {
-                (Some(Role::Replica(None)), _) | (Some(Role::Replica(_)), None) => Ok(()),
-                (Some(Role::Replica(found)), expected) if found == *expected => Ok(()),
-                // A reader's certificate may have a host name, too.
-                (Some(Role::Reader(_)) | None, None)
-                    if !matches!(RoleMapping::builtin(&identity), Some(Role::Reader(_))) =>
-                {
-                    host_matches()
-                }
-                _ => Err(refused(WrongIdentity {
+            Expected::Replica { roles, id } => match judge_replica(&identity, roles, *id) {
+                ReplicaVerdict::Accept => Ok(()),
+                ReplicaVerdict::CheckHostName => check_host(),
+                ReplicaVerdict::Refuse => Err(certificate_error(WrongIdentity {
                     found: identity,
                     expected: match id {
                         Some(id) => format!("replica {id}"),
@@ -70,6 +69,55 @@ impl Expected {
     }
 }
 
+/// What follows from the identity of a server that must be a replica.
+enum ReplicaVerdict {
+    /// The identity is that of the expected replica.
+    Accept,
+    /// The identity does not decide. The certificate must be valid for the host name.
+    CheckHostName,
+    /// The server is refused, whatever host names its certificate has.
+    Refuse,
+}
+
+/// Decides whether a server with `identity` may be the replica `expected_id`, or any replica if
+/// `expected_id` is `None`.
+fn judge_replica(
+    identity: &Identity,
+    roles: &RoleMapping,
+    expected_id: Option<u64>,
+) -> ReplicaVerdict {
+    match roles.role(identity) {
+        // All replicas share this identity, so there is no number to compare.
+        Some(Role::Replica(None)) => ReplicaVerdict::Accept,
+
+        Some(Role::Replica(Some(id))) => {
+            if expected_id.is_none() || expected_id == Some(id) {
+                ReplicaVerdict::Accept
+            } else {
+                ReplicaVerdict::Refuse
+            }
+        }
+
+        // An identity that `roles` does not know is a reader in the trust domain of this process,
+        // and has no role outside of it. Such an identity may still be that of a replica.
+        Some(Role::Reader(_)) | None => {
+            // A certificate that was issued for a reader is refused. It may have a host name too,
+            // and its owner could then pose as the registry.
+            if matches!(RoleMapping::builtin(identity), Some(Role::Reader(_))) {
+                return ReplicaVerdict::Refuse;
+            }
+            // A host name does not prove the number of a replica.
+            if expected_id.is_some() {
+                return ReplicaVerdict::Refuse;
+            }
+            ReplicaVerdict::CheckHostName
+        }
+
+        // Services, operators and all other roles are known not to be replicas.
+        Some(_) => ReplicaVerdict::Refuse,
+    }
+}
+
 /// The certificate is valid, but it belongs to another process.
 #[derive(Debug, thiserror::Error)]
 #[error("the certificate there belongs to {found}, not to {expected}")]
@@ -78,12 +126,16 @@ struct WrongIdentity {
     expected: String,
 }
 
-fn refused(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+/// Wraps a reason to refuse a certificate for which rustls has no error of its own.
+fn certificate_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-/// Verifies a certificate now. If a path has ended, and its grace period has not, verifies it as of
-/// its last second.
+/// Verifies a certificate, and accepts an expired one during its grace period.
+///
+/// `verify` checks the certificate as of a given time, and is first called with `now`. If that
+/// fails, it is called with the last valid second of each path to a CA that has expired within the
+/// grace period. So the grace period excuses the expiry, and no other fault.
 fn with_grace<T>(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -91,19 +143,33 @@ fn with_grace<T>(
     now: UnixTime,
     verify: impl Fn(UnixTime) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    path::check_count(intermediates).map_err(refused)?;
+    path::check_count(intermediates).map_err(certificate_error)?;
 
-    verify(now).or_else(|error| {
-        let grace = Certificate::parse(certificate).map_or(0, |parsed| parsed.grace(max_grace));
-        let is_in_grace = |end: &UnixTime| *end < now && now.as_secs() < end.as_secs() + grace;
-        let ends = path::ends(certificate, intermediates).into_iter();
-        let mut verified = ends.filter(is_in_grace).map(&verify);
-        // If no path was valid, the end is not the cause.
-        match verified.next() {
-            Some(Err(cause)) => verified.find(Result::is_ok).unwrap_or(Err(cause)),
-            first => first.unwrap_or(Err(error)),
+    let error_now = match verify(now) {
+        Ok(verified) => return Ok(verified),
+        Err(error) => error,
+    };
+
+    // A certificate that cannot be parsed has no grace period.
+    let grace_seconds = Certificate::parse(certificate).map_or(0, |parsed| parsed.grace(max_grace));
+
+    let mut error_before_expiry = None;
+    for expiry in path::expiries(certificate, intermediates) {
+        let is_in_grace = expiry < now && now.as_secs() < expiry.as_secs() + grace_seconds;
+        if !is_in_grace {
+            continue;
         }
-    })
+
+        match verify(expiry) {
+            Ok(verified) => return Ok(verified),
+            Err(error) if error_before_expiry.is_none() => error_before_expiry = Some(error),
+            Err(_) => {}
+        }
+    }
+
+    // If the certificate was not valid before it expired either, the expiry is not why it is
+    // refused. The first error from before the expiry names the real fault.
+    Err(error_before_expiry.unwrap_or(error_now))
 }
 
 /// Verifies servers.
@@ -136,6 +202,9 @@ impl ServerCertVerifier for ServerVerifier {
         })?;
 
         self.expected.check(end_entity, host)?;
+
+        // A certificate without an identity gets here only with `Expected::HostName`. It cannot be
+        // revoked, because a revocation names an identity.
         match Certificate::parse(end_entity) {
             Ok(server) if self.revoked.contains(&server.identity) => {
                 Err(CertificateError::Revoked.into())
@@ -171,7 +240,7 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Identities whose certificates are not accepted. Clones share them.
+/// Identities whose certificates are not accepted. Clones share the set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Revoked(Arc<watch::Sender<HashSet<Identity>>>);
 
@@ -188,6 +257,7 @@ impl Revoked {
         self.0.subscribe()
     }
 
+    /// Whether the whole identity is revoked, or one of its DNS names.
     pub(crate) fn contains(&self, identity: &Identity) -> bool {
         let identities = self.0.borrow();
         identities.contains(identity)
@@ -197,68 +267,95 @@ impl Revoked {
     }
 }
 
-/// How long a refused client is remembered. gRPC clients try again after two minutes at most.
-const REFUSED_FOR: Duration = Duration::from_secs(180);
+/// How long a client with an expired certificate is remembered after its last attempt. gRPC clients
+/// try again after two minutes at most.
+const EXPIRED_REMEMBERED_FOR: Duration = Duration::from_secs(180);
 
-/// Maximum number of refused identities.
-const REFUSED_MAX: usize = 1_000;
+/// The maximum number of clients with an expired certificate that are remembered.
+const EXPIRED_CLIENTS_MAX: usize = 1_000;
 
-/// Clients whose certificate is refused because its grace period is over, each with the end of the
-/// certificate in seconds since 1970, and the time of the last attempt. Clones share them.
+/// The clients that were refused because the grace period of their certificate is over. Clones
+/// share the map.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Expired(Arc<Mutex<HashMap<Identity, (u64, Instant)>>>);
+pub(crate) struct Expired(Arc<Mutex<HashMap<Identity, ExpiredClient>>>);
+
+#[derive(Debug)]
+struct ExpiredClient {
+    /// The expiry of the client's certificate, in seconds since 1970.
+    not_after: u64,
+    /// When the client last tried to connect.
+    last_attempt: Instant,
+}
+
+impl ExpiredClient {
+    fn is_recent(&self) -> bool {
+        self.last_attempt.elapsed() < EXPIRED_REMEMBERED_FOR
+    }
+}
 
 impl Expired {
     fn add(&self, certificate: Certificate) {
-        let mut refused = self.lock();
-        refused.retain(|_, (_, at)| at.elapsed() < REFUSED_FOR);
-        if refused.len() < REFUSED_MAX {
-            refused.insert(
-                certificate.identity,
-                (certificate.not_after, Instant::now()),
-            );
+        let mut clients = self.lock();
+        clients.retain(|_, client| client.is_recent());
+
+        if clients.len() < EXPIRED_CLIENTS_MAX {
+            let client = ExpiredClient {
+                not_after: certificate.not_after,
+                last_attempt: Instant::now(),
+            };
+            clients.insert(certificate.identity, client);
         }
     }
 
-    /// This client has a valid certificate now, or the clock of this process was wrong.
+    /// Forgets a client that was accepted. Either it has a new certificate, or the clock of this
+    /// process was wrong.
     fn remove(&self, identity: &Identity) {
         self.lock().remove(identity);
     }
 
-    /// The identities, each with the end of its certificate.
+    /// The clients that tried to connect recently, each with the expiry of its certificate.
     pub(crate) fn recent(&self) -> Vec<(Identity, u64)> {
         self.lock()
             .iter()
-            .filter(|(_, (_, at))| at.elapsed() < REFUSED_FOR)
-            .map(|(identity, (not_after, _))| (identity.clone(), *not_after))
+            .filter(|(_, client)| client.is_recent())
+            .map(|(identity, client)| (identity.clone(), client.not_after))
             .collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Identity, (u64, Instant)>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Identity, ExpiredClient>> {
         self.0.lock()
     }
 }
 
-/// Verifies clients, with rustls' own verifier.
+/// Verifies the client of one connection, with rustls' own verifier.
+///
+/// rustls calls it in two steps:
+///
+/// 1. `verify_client_cert` gets the certificate. A certificate is public, so a stranger can send
+///    that of another client.
+/// 2. `verify_tls13_signature` gets the proof that the client has the key of the certificate.
+///
+/// A client whose certificate has expired or was revoked is refused in the second step, because the
+/// refusal is recorded under its identity. In the first step, a stranger could cause such a record.
+/// A certificate with any other fault is refused in the first step.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
     pub(crate) max_grace: Duration,
     pub(crate) revoked: Revoked,
     pub(crate) expired: Expired,
-    /// The result for a certificate that is valid, has expired or was revoked. It counts when the
-    /// client has proven that it has the key: a stranger can send the certificate of another
-    /// client.
-    pub(crate) verified: OnceLock<Result<Certificate, Refusal>>,
-    /// The identity, if the client is refused after that.
-    pub(crate) refused: Arc<OnceLock<Identity>>,
+    /// The result of the first step, which the second step enforces.
+    pub(crate) verdict: OnceLock<Result<Certificate, Refusal>>,
+    /// Receives the identity of a client that has proven its key, but whose certificate has expired
+    /// or was revoked.
+    pub(crate) refused_identity: Arc<OnceLock<Identity>>,
 }
 
 /// Why a client is refused.
 #[derive(Debug)]
 pub(crate) struct Refusal {
     error: Error,
-    /// Set if the certificate has only expired, or was revoked.
+    /// The certificate, if its only fault is that it has expired or was revoked.
     certificate: Option<Certificate>,
 }
 
@@ -272,28 +369,31 @@ impl From<Error> for Refusal {
 }
 
 impl ClientVerifier {
+    /// Checks the path of a certificate to a CA, its validity and its revocation. Records nothing.
     pub(crate) fn verify(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, Refusal> {
-        let verify = |now| {
+        let verify_at = |time| {
             self.inner
-                .verify_client_cert(end_entity, intermediates, now)
+                .verify_client_cert(end_entity, intermediates, time)
         };
-        let verified = with_grace(end_entity, intermediates, self.max_grace, now, verify);
-        let certificate = Certificate::parse(end_entity).map_err(refused);
+        let verified = with_grace(end_entity, intermediates, self.max_grace, now, verify_at);
+        let certificate = Certificate::parse(end_entity).map_err(certificate_error);
 
         if let Err(error) = verified {
-            let has_ended = matches!(
+            // An error about the expiry can hide other faults, such as an unknown CA. The identity
+            // in the certificate is believed only if the certificate was valid before it expired.
+            let has_expired = matches!(
                 error,
                 Error::InvalidCertificate(CertificateError::ExpiredContext { .. })
             );
-            let was_valid = has_ended
-                && path::ends(end_entity, intermediates)
+            let was_valid = has_expired
+                && path::expiries(end_entity, intermediates)
                     .into_iter()
-                    .any(|end| end < now && verify(end).is_ok());
+                    .any(|expiry| expiry < now && verify_at(expiry).is_ok());
             let certificate = if was_valid { certificate.ok() } else { None };
             return Err(Refusal { error, certificate });
         }
@@ -309,23 +409,34 @@ impl ClientVerifier {
         }
     }
 
-    /// Must be called when the client has proven that it has the key. Fails if its certificate has
-    /// expired or was revoked.
-    fn check_proven(&self) -> Result<(), Error> {
-        match self.verified.get() {
-            Some(Ok(certificate)) => self.expired.remove(&certificate.identity),
-            Some(Err(Refusal { error, certificate })) => {
-                if let Some(certificate) = certificate {
-                    self.refused.get_or_init(|| certificate.identity.clone());
-                    if *error != CertificateError::Revoked.into() {
-                        self.expired.add(certificate.clone());
-                    }
-                }
-                return Err(error.clone());
+    /// Fails if the certificate has expired or was revoked, and records that. It must be called
+    /// when the client has proven that it has the key: nothing else refuses such a certificate.
+    fn enforce_verdict(&self) -> Result<(), Error> {
+        match self.verdict.get() {
+            Some(Ok(certificate)) => {
+                self.expired.remove(&certificate.identity);
+                Ok(())
             }
-            None => {}
+            Some(Err(refusal)) => {
+                self.record_refusal(refusal);
+                Err(refusal.error.clone())
+            }
+            // rustls checks a signature only after `verify_client_cert` has stored a verdict.
+            None => Ok(()),
         }
-        Ok(())
+    }
+
+    fn record_refusal(&self, refusal: &Refusal) {
+        let Some(certificate) = &refusal.certificate else {
+            return;
+        };
+        self.refused_identity
+            .get_or_init(|| certificate.identity.clone());
+
+        // The list of expired clients shows who needs a new certificate. A revoked client does not.
+        if refusal.error != CertificateError::Revoked.into() {
+            self.expired.add(certificate.clone());
+        }
     }
 }
 
@@ -349,8 +460,11 @@ impl ClientCertVerifier for ClientVerifier {
                 error,
                 certificate: None,
             }) => Err(error),
-            verified => {
-                self.verified.get_or_init(|| verified);
+            // The certificate is valid, or it has expired or was revoked. `Ok` does not admit the
+            // client yet. It lets the handshake go on to `verify_tls13_signature`, which refuses an
+            // expired or revoked certificate once the client has proven that it has the key.
+            verdict => {
+                self.verdict.get_or_init(|| verdict);
                 Ok(ClientCertVerified::assertion())
             }
         }
@@ -362,6 +476,8 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        // This is never called, because `Loaded::server_config` allows only TLS 1.3. To allow TLS
+        // 1.2, call `enforce_verdict` here too, or expired and revoked certificates are accepted.
         self.inner
             .verify_tls12_signature(message, certificate, signature)
     }
@@ -375,7 +491,7 @@ impl ClientCertVerifier for ClientVerifier {
         let verified = self
             .inner
             .verify_tls13_signature(message, certificate, signature)?;
-        self.check_proven()?;
+        self.enforce_verdict()?;
         Ok(verified)
     }
 

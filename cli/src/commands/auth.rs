@@ -71,7 +71,7 @@ struct IdentityArgs {
 #[derive(Debug, Serialize)]
 struct Restored {
     identity: String,
-    /// False if it was not revoked.
+    /// False if the identity was not revoked.
     changed: bool,
 }
 
@@ -106,7 +106,8 @@ async fn revoke(args: &IdentityArgs, force: bool, context: &Context) -> Result<(
         .revoke(&identity, force)
         .await?;
 
-    // The revocation is made, so a missing status only means fewer warnings.
+    // The status is needed only for warnings. The revocation is already made, so an error here must
+    // not fail the command.
     let replicas = match context.admin.cluster_status().await {
         Ok(status) => status.replicas,
         Err(_) => Vec::new(),

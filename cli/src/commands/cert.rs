@@ -33,7 +33,7 @@ Examples:
   trimtab cert kubernetes --namespace trimtab | kubectl apply -f -
   trimtab cert show certs/replica-1";
 
-/// How long a certificate is valid that replaces none.
+/// The default lifetime of a certificate that does not replace an earlier one.
 const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 
 /// Names by which every replica can be verified. gRPC's own xDS clients need one name for all
@@ -129,21 +129,22 @@ fn parse_host(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// What was written, or what a directory has.
+/// The description of a certificate directory, as the commands print it.
 #[derive(Debug, Serialize)]
 struct Described {
     directory: String,
     identity: String,
-    /// `None`: the replicas need a --role-mapping for this identity.
+    /// The built-in role of the identity. `None` if the replicas need a --role-mapping for this
+    /// identity.
     role: Option<String>,
     ends: String,
     expired: bool,
-    /// Set if it is not valid yet.
+    /// The start of the validity. It is set only if the certificate is not valid yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     begins: Option<String>,
-    /// The number of CAs that it trusts.
+    /// The number of CAs that the directory trusts.
     cas: usize,
-    /// The end of the CA that has signed it.
+    /// The end of the CA that has signed the certificate.
     ca_ends: String,
 }
 
@@ -178,22 +179,23 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
         _ => args.host.clone(),
     };
 
-    // The directory is held open, because another user could replace it after the check.
+    // The directory is held open, so that the check and the write use the same directory. Otherwise
+    // another user could replace it in between.
     let open = OpenDirectory::open(&args.out).ok();
     let out = open.as_ref().map_or(&*args.out, OpenDirectory::path);
-    let renewed = check_replacement(args, out, &authority)?;
+    let previous_lifetime = check_replacement(args, out, &authority)?;
 
     let lifetime = args
         .lifetime
-        .or(renewed.filter(|lifetime| !lifetime.is_zero()))
+        .or(previous_lifetime.filter(|lifetime| !lifetime.is_zero()))
         .unwrap_or(LIFETIME);
     let issued = issue(&authority, &args.role, &hosts, lifetime)?;
 
-    let written = match renewed {
+    let write_result = match previous_lifetime {
         Some(_) => issued.renew(out),
         None => issued.write(out),
     };
-    written.map_err(not_written(&args.out))?;
+    write_result.map_err(not_written(&args.out))?;
     if args.pkcs12 || out.join(pkcs12::KEY_STORE).exists() {
         pkcs12::write(&issued, out).map_err(not_written(&args.out))?;
     }
@@ -201,8 +203,8 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
     show(&args.out, output)
 }
 
-/// Checks that a new certificate can replace that of its directory. Returns how long the earlier
-/// one of the same role was valid.
+/// Checks that a new certificate may be written to `out`. If `out` has a certificate of the same
+/// role, returns the lifetime of that certificate.
 fn check_replacement(
     args: &IssueArgs,
     out: &Path,
@@ -218,20 +220,24 @@ fn check_replacement(
             .hint("name the right CA with --ca, or first add it to all ca.crt: docs/guides/certificates.md"));
     }
 
-    let Ok(before) = Credentials::load(out, GRACE_MAX) else {
+    // A directory without a readable certificate has nothing that could be replaced by mistake.
+    let Ok(credentials) = Credentials::load(out, GRACE_MAX) else {
         return Ok(None);
     };
-    let before = before.current();
-    let found = RoleMapping::builtin(before.identity());
-    if found.as_ref().is_some_and(|found| *found != args.role) {
-        let message = format!("{directory} has the certificate of {}", before.identity());
+    let previous = credentials.current();
+    let previous_role = RoleMapping::builtin(previous.identity());
+    if previous_role
+        .as_ref()
+        .is_some_and(|role| *role != args.role)
+    {
+        let message = format!("{directory} has the certificate of {}", previous.identity());
         return Err(
             CliError::new(ExitCode::Refused, message).hint("name another directory with --out")
         );
     }
 
-    let lifetime = Duration::from_secs(before.certificate().lifetime());
-    Ok(found.map(|_| lifetime))
+    let lifetime = Duration::from_secs(previous.certificate().lifetime());
+    Ok(previous_role.is_some().then_some(lifetime))
 }
 
 fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
@@ -242,20 +248,22 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
             .hint("if there is a CA already, `trimtab cert issue` makes more certificates")
     })?;
 
-    let operator = Role::Operator(user_name().into());
-    let replicas = args.hosts.iter().zip(1..).map(|(host, id)| {
-        let hosts = with_common_hosts(std::slice::from_ref(host));
-        (format!("replica-{id}"), Role::Replica(Some(id)), hosts)
-    });
-    let directory = operator.to_string().replace('/', "-");
-
     let mut written = Vec::new();
-    for (name, role, hosts) in replicas.chain([(directory, operator.clone(), Vec::new())]) {
-        let directory = args.out.join(name);
-        let issued = issue(&authority, &role, &hosts, args.lifetime)?;
-        issued.write(&directory).map_err(not_written(&directory))?;
-        written.push(describe(&directory)?);
+    let mut write_certificate =
+        |name: String, role: &Role, hosts: &[String]| -> Result<(), CliError> {
+            let directory = args.out.join(name);
+            let issued = issue(&authority, role, hosts, args.lifetime)?;
+            issued.write(&directory).map_err(not_written(&directory))?;
+            written.push(describe(&directory)?);
+            Ok(())
+        };
+
+    for (host, id) in args.hosts.iter().zip(1..) {
+        let hosts = with_common_hosts(std::slice::from_ref(host));
+        write_certificate(format!("replica-{id}"), &Role::Replica(Some(id)), &hosts)?;
     }
+    let operator = Role::Operator(user_name().into());
+    write_certificate(operator.to_string().replace('/', "-"), &operator, &[])?;
 
     output.result(&written, |written| {
         let mut text = format!(
@@ -324,13 +332,13 @@ fn describe(directory: &Path) -> Result<Described, CliError> {
     let loaded = credentials.current();
     let certificate = loaded.certificate();
     // Only built-in roles are known here, because the mappings are settings of the replicas.
-    let roles = RoleMapping::builtin(&certificate.identity);
+    let role = RoleMapping::builtin(&certificate.identity);
     let expired = certificate.not_after < credentials::now();
 
     Ok(Described {
         directory: directory.display().to_string(),
         identity: certificate.identity.to_string(),
-        role: roles.map(|role| role.to_string()),
+        role: role.map(|role| role.to_string()),
         ends: format_time(certificate.not_after),
         expired,
         begins: (loaded.valid_from() > credentials::now())
@@ -341,13 +349,13 @@ fn describe(directory: &Path) -> Result<Described, CliError> {
 }
 
 fn with_common_hosts(hosts: &[String]) -> Vec<String> {
-    let mut all = hosts.to_vec();
+    let mut names = hosts.to_vec();
     for host in COMMON_HOSTS {
-        if !all.iter().any(|listed| listed == host) {
-            all.push(host.to_owned());
+        if !names.iter().any(|name| name == host) {
+            names.push(host.to_owned());
         }
     }
-    all
+    names
 }
 
 /// The name of the user, without characters that an identity cannot have.

@@ -46,7 +46,8 @@ struct Report {
     checks: Vec<Check>,
     /// What was found in the metrics of one instance.
     metrics: Option<InspectMetricsResponse>,
-    /// What a rollout of the service would do. `None` also if it would be held.
+    /// What a rollout of the service would do. `None` if no service was named, or if the rollout
+    /// would be held.
     rollout: Option<String>,
 }
 

@@ -149,8 +149,9 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
         }
         Verb::Transfer { id } => {
             let leadership = admin.transfer_leadership(*id).await?;
-            let text =
-                |now: &TransferLeadershipResponse| format!("replica {} leads\n", now.leader_id);
+            let text = |answer: &TransferLeadershipResponse| {
+                format!("replica {} leads\n", answer.leader_id)
+            };
             context.output.result(&leadership, text)
         }
         Verb::TestWebhook => {
@@ -189,8 +190,8 @@ fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
     changes.iter().map(entry).collect()
 }
 
-/// Converts the error of a readmission. It has several steps, so after a timeout some of them may
-/// be made.
+/// Converts the error of a readmission. A readmission has several steps, so after a timeout some of
+/// them may already be made.
 fn readmission_error(error: Error) -> CliError {
     match &error {
         Error::Deadline { .. } => CliError::new(ExitCode::OutcomeUnknown, error.to_string())

@@ -65,7 +65,8 @@ pub(crate) async fn run(
         return Err(error.hint("to use it from another machine, forward the port with ssh -L"));
     }
 
-    // A wrong endpoint or certificate is easier to read here than in a browser.
+    // Try the connection first. The error about a wrong endpoint or certificate is easier to read
+    // in the terminal than in a browser.
     Context::new(global, output)?.admin.cluster_status().await?;
 
     let (url, serving) = start(global.replicas()?, listen).await?;
@@ -100,7 +101,7 @@ pub(crate) async fn start(
     let url = format!("http://{address}/?token={}", proxy.token());
 
     let listener = listener.tap_io(|socket| {
-        // It fails only for a connection that is closed already.
+        // This fails only for a connection that is closed already.
         let _ = socket.set_nodelay(true);
     });
     Ok((
@@ -109,7 +110,8 @@ pub(crate) async fn start(
     ))
 }
 
-/// Errors are not shown, because the user has the address.
+/// Opens `url` in the user's browser. The caller ignores errors, because the address was also
+/// printed.
 async fn open_browser(url: String) -> io::Result<()> {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].map(env::var_os) != [None, None];
     let program = match env::consts::OS {
@@ -119,7 +121,8 @@ async fn open_browser(url: String) -> io::Result<()> {
         _ => return Ok(()),
     };
 
-    // Other users can see the arguments of a process, but not this file.
+    // The URL has the token, and other users can see the arguments of a process. So the browser
+    // gets a private file that redirects to the URL.
     let page = NamedTempFile::with_suffix(".html")?;
     let redirect = format!(r#"<meta http-equiv="refresh" content="0;url={url}">"#);
     tokio::fs::write(&page, redirect).await?;
@@ -130,6 +133,7 @@ async fn open_browser(url: String) -> io::Result<()> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
+    // The file is removed when `page` is dropped, so the browser needs time to read it.
     sleep(OPEN_WITHIN).await;
     Ok(())
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use self::calls::ClientCalls;
+use self::calls::SharedCalls;
 use self::processes::Processes;
 use self::screen::Screen;
 use self::story::{Report, Story};
@@ -49,7 +49,8 @@ const CATALOG: &str = "catalog";
 const PAUSE: Duration = Duration::from_secs(5);
 const PAUSE_FAST: Duration = Duration::from_secs(1);
 
-/// The calls a second. Each passes three services, and a debug build must manage that on one core.
+/// The default number of calls per second. It is low, because each call passes three services, and
+/// a debug build must manage that on one core.
 const RATE: u32 = 120;
 
 #[derive(Debug, Args)]
@@ -98,8 +99,8 @@ pub(crate) async fn run(
     let mut processes = Processes::new(has_tls)?;
 
     let interrupted = "stopped on request; nothing is left running or behind";
-    let shown = tokio::select! {
-        shown = args.show(&mut processes, output) => shown,
+    let demo_result = tokio::select! {
+        result = args.show(&mut processes, output) => result,
         () = stopped => if args.stay {
             Ok(None)
         } else {
@@ -107,9 +108,10 @@ pub(crate) async fn run(
         },
     };
 
-    let cleared = processes.clear().await;
-    let report = shown?;
-    cleared?;
+    // The processes are ended even after an error. If both fail, the error of the demo is shown.
+    let cleanup_result = processes.clear().await;
+    let report = demo_result?;
+    cleanup_result?;
 
     let Some(report) = report else {
         return Ok(());
@@ -136,7 +138,7 @@ impl DemoArgs {
             return Ok(None);
         }
 
-        let calls = ClientCalls::default();
+        let calls = SharedCalls::default();
         let screen = Screen::open(calls.clone());
         let pause = if self.fast { PAUSE_FAST } else { PAUSE };
         let story = Story {

@@ -100,22 +100,23 @@ async fn check_holds(context: &Context, made: &InstanceAdjustment) -> Result<(),
     let id = &made.instance_id;
     let status = admin.describe(&made.service).await;
     let instances = status.map(|status| status.instances).unwrap_or_default();
-    // The adjustment of an instance that is not registered cannot be checked here.
-    let Some(now) = instances.iter().find(|detail| detail.instance().id == *id) else {
+    // If the registry does not answer or the instance is not registered, nothing shows that the
+    // adjustment was replaced. So the check passes.
+    let Some(current) = instances.iter().find(|detail| detail.instance().id == *id) else {
         return Ok(());
     };
 
     let holds = match made.adjustment {
-        Adjustment::Drain(_) => now.drained_by_operator,
-        Adjustment::Undrain => !now.drained_by_operator,
-        Adjustment::Capacity(capacity) => now.capacity_override == capacity,
+        Adjustment::Drain(_) => current.drained_by_operator,
+        Adjustment::Undrain => !current.drained_by_operator,
+        Adjustment::Capacity(capacity) => current.capacity_override == capacity,
     };
     if holds {
         return Ok(());
     }
 
-    let status = now.instance().status();
-    let capacity = now.instance().capacity;
+    let status = current.instance().status();
+    let capacity = current.instance().capacity;
     let message = format!(
         "the change was made, and another one replaced it since: instance {id} is {status}, with capacity {capacity}"
     );

@@ -1,6 +1,7 @@
 //! `trimtab link`: imports the instances of some services from the registry of another region.
 //!
-//! It is a caller there ([`import`]), and a source here ([`sync`]).
+//! The link is a caller of the other registry ([`import`]), and a source of instances for the local
+//! registry ([`sync`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -61,22 +62,23 @@ pub(crate) struct LinkArgs {
 /// What the tasks of one link share.
 #[derive(Debug)]
 struct Link {
-    /// Such as `link.west`.
+    /// The name of the link as a source, such as `link.west`.
     name: String,
     /// What to import, by service.
     wanted: watch::Sender<BTreeMap<String, Wanted>>,
 }
 
+/// What the link wants the local registry to have for one service.
 #[derive(Clone, Debug, Default)]
 struct Wanted {
-    /// `None` before the other registry has answered.
-    instances: Option<Set>,
+    /// The instances to import. `None` until the other registry has answered.
+    instances: Option<InstanceSet>,
     /// Why these instances may be old.
     problem: Option<String>,
 }
 
 /// The instances of one service. The writer compares pointers to see whether it has sent a set.
-type Set = Arc<[SourceInstance]>;
+type InstanceSet = Arc<[SourceInstance]>;
 
 pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let name = format!("{PREFIX}{}", args.region.trim_start_matches(PREFIX));
@@ -99,16 +101,20 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
     };
 
     let work = async {
-        // The first write removes the imports of all other services, so it needs the list.
-        let (allowed, listed) = watch::channel(link.allowed_services(&here).await?);
-        link.set_services(&listed.borrow());
+        // The first write removes the imports of all other services, so the list of allowed
+        // services must be known before the writer starts.
+        let (allowed_tx, allowed_rx) = watch::channel(link.allowed_services(&here).await?);
+        link.set_services(&allowed_rx.borrow());
 
-        Err(tokio::select! {
-            error = link.follow_list(&here, &allowed) => error,
-            never = link.import_all(listed, &here, &there) => match never {},
+        // These four tasks run for as long as the link works. A task returns only with an error
+        // that a retry cannot cure, and that error ends the command.
+        let error = tokio::select! {
+            error = link.follow_list(&here, &allowed_tx) => error,
+            never = link.import_all(allowed_rx, &here, &there) => match never {},
             error = sync::keep_writing(&link, local_replicas, global) => error,
             error = refuse_own_registry(&args.from, &here, &there) => error,
-        })
+        };
+        Err(error)
     };
     tokio::select! {
         () = stopped => Ok(()),
@@ -121,11 +127,12 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
 async fn refuse_own_registry(from: &str, here: &AdminClient, there: &AdminClient) -> CliError {
     loop {
         match tokio::try_join!(here.cluster_id(), there.cluster_id()) {
-            Ok((own, other)) if own == other => {
+            Ok((local_id, remote_id)) if local_id == remote_id => {
                 let message = format!("--from {from} names the registry of this region");
                 return CliError::new(ExitCode::InvalidArgument, message)
                     .hint("name the other region with --from, and this one with --endpoints");
             }
+            // The registries differ, as they should. Returning would end the link.
             Ok(_) => return std::future::pending().await,
             Err(_) => sleep(RETRY_AFTER).await,
         }
@@ -133,7 +140,8 @@ async fn refuse_own_registry(from: &str, here: &AdminClient, there: &AdminClient
 }
 
 impl Link {
-    /// Asks the local registry until it answers.
+    /// Returns the services that allow this link. Retries until the local registry answers, unless
+    /// it denies the permission.
     async fn allowed_services(&self, here: &AdminClient) -> Result<BTreeSet<String>, CliError> {
         loop {
             match here.sources().await {
@@ -155,19 +163,20 @@ impl Link {
         }
     }
 
-    /// Keeps `allowed` current. Returns only if the link may not read the list any more.
+    /// Polls the services that allow the link, and publishes each change on `allowed_tx`. Returns
+    /// only if the link may not read the list any more.
     async fn follow_list(
         &self,
         here: &AdminClient,
-        allowed: &watch::Sender<BTreeSet<String>>,
+        allowed_tx: &watch::Sender<BTreeSet<String>>,
     ) -> CliError {
         loop {
             sleep(LIST_INTERVAL).await;
             match self.allowed_services(here).await {
-                Ok(services) if services == *allowed.borrow() => {}
+                Ok(services) if services == *allowed_tx.borrow() => {}
                 Ok(services) => {
                     self.set_services(&services);
-                    allowed.send_replace(services);
+                    allowed_tx.send_replace(services);
                 }
                 Err(error) => return error,
             }
@@ -184,23 +193,24 @@ impl Link {
         });
     }
 
-    /// Runs one import for each service of the list.
+    /// Runs one import for each service that allows the link, and aborts the import of a service
+    /// that no longer does.
     async fn import_all(
         &self,
-        mut listed: watch::Receiver<BTreeSet<String>>,
+        mut allowed_rx: watch::Receiver<BTreeSet<String>>,
         here: &AdminClient,
         there: &AdminClient,
     ) -> Infallible {
         let mut imports = FuturesUnordered::new();
         let mut running = BTreeMap::<String, AbortHandle>::new();
         loop {
-            let services = listed.borrow_and_update().clone();
-            running.retain(|service, import| {
+            let services = allowed_rx.borrow_and_update().clone();
+            for (service, import) in &running {
                 if !services.contains(service) {
                     import.abort();
                 }
-                !import.is_aborted()
-            });
+            }
+            running.retain(|_, import| !import.is_aborted());
 
             for service in services {
                 running.entry(service.clone()).or_insert_with(|| {
@@ -211,8 +221,9 @@ impl Link {
                 });
             }
 
+            // Polling `imports` is what runs them. An import ends only when it is aborted.
             tokio::select! {
-                Ok(()) = listed.changed() => {}
+                Ok(()) = allowed_rx.changed() => {}
                 Some(_aborted) = imports.next() => {}
                 else => std::future::pending().await,
             }

@@ -134,7 +134,9 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
         policy: Some(args.settings.applied_to(route::policy(current))),
         ..ServiceShift::new(&args.service, ShiftTarget::Keep)
     };
-    change::edit(context, &args.change, &args.service, false, edit).await
+    // A policy gives no weight to any group, so there is no rolled-back group to retry.
+    let retry = false;
+    change::edit(context, &args.change, &args.service, retry, edit).await
 }
 
 /// Names the connected callers that cannot obey a setting.
@@ -202,37 +204,48 @@ impl Settings {
     }
 
     fn applied_to(&self, current: Policy) -> Policy {
-        let now = if self.defaults {
+        let mut policy = if self.defaults {
             Policy::default()
         } else {
             current
         };
 
-        let on = |asked: Option<OnOff>, now| asked.map_or(now, |asked| asked == OnOff::On);
-        let outliers = now.outliers;
-        let failures = |EjectAfter(failures)| failures.map(NonZeroU32::get);
-        Policy {
-            fallback: self.fallback.map_or(now.fallback, FallbackPolicy::from),
-            balancing: self.balancing.map_or(now.balancing, Balancing::from),
-            prefer_zone: on(self.prefer_zone, now.prefer_zone),
-            subset_size: self.subset.map_or(now.subset_size, |Subset(size)| size),
-            slow_start: self
-                .slow_start
-                .map_or(now.slow_start, |SlowStart(span)| span),
-            outliers: OutlierPolicy {
-                enabled: self
-                    .eject_after
-                    .map_or(outliers.enabled, |eject_after| eject_after.0.is_some()),
-                consecutive_failures: self
-                    .eject_after
-                    .and_then(failures)
-                    .unwrap_or(outliers.consecutive_failures),
-                max_ejected_percent: self
-                    .max_ejected
-                    .map_or(outliers.max_ejected_percent, |percent| percent.0),
-                base_ejection: self.ejection.unwrap_or(outliers.base_ejection),
-            },
+        if let Some(fallback) = self.fallback {
+            policy.fallback = FallbackPolicy::from(fallback);
         }
+        if let Some(balancing) = self.balancing {
+            policy.balancing = Balancing::from(balancing);
+        }
+        if let Some(prefer_zone) = self.prefer_zone {
+            policy.prefer_zone = prefer_zone == OnOff::On;
+        }
+        if let Some(Subset(size)) = self.subset {
+            policy.subset_size = size;
+        }
+        if let Some(SlowStart(duration)) = self.slow_start {
+            policy.slow_start = duration;
+        }
+
+        policy.outliers = self.applied_to_outliers(policy.outliers);
+        policy
+    }
+
+    fn applied_to_outliers(&self, mut outliers: OutlierPolicy) -> OutlierPolicy {
+        match self.eject_after {
+            Some(EjectAfter(Some(failures))) => {
+                outliers.enabled = true;
+                outliers.consecutive_failures = failures.get();
+            }
+            Some(EjectAfter(None)) => outliers.enabled = false,
+            None => {}
+        }
+        if let Some(WholePercent(percent)) = self.max_ejected {
+            outliers.max_ejected_percent = percent;
+        }
+        if let Some(duration) = self.ejection {
+            outliers.base_ejection = duration;
+        }
+        outliers
     }
 }
 

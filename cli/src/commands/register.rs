@@ -67,7 +67,8 @@ pub(crate) async fn run(
     let builder = client.register(&args.service, &args.group, &args.address);
     let mut instance = args.instance.apply(builder);
     if args.instance.id.is_some() {
-        // Commands with the same id register the same process.
+        // Several commands with the same `--id` stand for one process, so they all report the same
+        // process id.
         instance = instance.process_id(0);
     }
     if let Some(within) = global.timeout {

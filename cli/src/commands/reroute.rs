@@ -98,7 +98,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     }
 
     let mut services: Vec<Rerouted> = statuses.iter().filter_map(plan).collect();
-    let changed = change_all(args, context, &mut services).await;
+    let change_result = change_all(args, context, &mut services).await;
 
     let report = Report {
         dry_run: args.record.dry_run,
@@ -111,7 +111,8 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
         return Ok(());
     }
     context.output.result(&report, text)?;
-    changed?;
+    // An error is returned only now, so that the report shows which services were changed.
+    change_result?;
 
     let is_open = |rerouted: &&Rerouted| !matches!(rerouted.result, Outcome::Rerouted { .. });
     match report.services.iter().filter(is_open).count() {
@@ -146,32 +147,32 @@ async fn change_all(
     context: &Context,
     services: &mut [Rerouted],
 ) -> Result<(), CliError> {
-    let mut ended = Ok(());
+    let mut result = Ok(());
     for planned in services {
         let Outcome::Rerouted { to } = &planned.result else {
             continue;
         };
-        if ended.is_ok() {
-            ended = change_route(args, context, planned, to).await;
+        if result.is_ok() {
+            result = change_route(args, context, planned, to).await;
         }
-        if ended.is_err() {
+        if result.is_err() {
             planned.result = Outcome::Unchanged;
         }
     }
-    ended.map_err(|failure: CliError| failure.hint("repeat the command for the other services"))
+    result.map_err(|failure: CliError| failure.hint("repeat the command for the other services"))
 }
 
 async fn change_route(
     args: &RerouteArgs,
     context: &Context,
     planned: &Rerouted,
-    to: &Route,
+    new_route: &Route,
 ) -> Result<(), CliError> {
-    let target = ShiftTarget::Weights(to.weights_by_group());
+    let target = ShiftTarget::Weights(new_route.weights_by_group());
     let shift = ServiceShift {
         expected_route_revision: Some(planned.route_revision),
-        policy: Some(route::policy(to)),
-        rules: Some(to.rules.clone()),
+        policy: Some(route::policy(new_route)),
+        rules: Some(new_route.rules.clone()),
         ..ServiceShift::new(&planned.service, target)
     };
 
@@ -201,21 +202,14 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
         .map(|group| (group.name.clone(), group.ready))
         .collect();
 
-    let mut names = ready.keys();
-    let result = match (&status.reported_route, names.next(), names.next()) {
-        (Some(reported), ..) => Outcome::Rerouted {
+    let result = if let Some(reported) = &status.reported_route {
+        Outcome::Rerouted {
             to: reported.clone(),
-        },
-        _ if lost.iter().any(|group| group.suspect > 0) => Outcome::Suspect,
-        (None, None, _) => Outcome::NoneReady,
-        (None, Some(only), None) => Outcome::Rerouted {
-            to: Route {
-                weights: vec![GroupWeight::new(only, WHOLE_BASIS_POINTS)],
-                bucket_order: vec![only.clone()],
-                ..status.route().clone()
-            },
-        },
-        (None, Some(_), Some(_)) => Outcome::SeveralReady,
+        }
+    } else if lost.iter().any(|group| group.suspect > 0) {
+        Outcome::Suspect
+    } else {
+        switch_to_only_ready_group(status.route(), &ready)
     };
 
     Some(Rerouted {
@@ -226,6 +220,25 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
         route: route_line(status.route()),
         route_revision: status.route_revision,
     })
+}
+
+/// Gives all calls to the group in `ready`, if there is exactly one.
+fn switch_to_only_ready_group(route: &Route, ready: &BTreeMap<String, u32>) -> Outcome {
+    let mut groups = ready.keys();
+    let Some(group) = groups.next() else {
+        return Outcome::NoneReady;
+    };
+    if groups.next().is_some() {
+        return Outcome::SeveralReady;
+    }
+
+    Outcome::Rerouted {
+        to: Route {
+            weights: vec![GroupWeight::new(group, WHOLE_BASIS_POINTS)],
+            bucket_order: vec![group.clone()],
+            ..route.clone()
+        },
+    }
 }
 
 fn can_take_calls(group: &GroupStatus) -> bool {

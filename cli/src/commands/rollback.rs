@@ -76,18 +76,18 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
         }
         Ok(outcome)
     };
-    let ended = change::routes(context, &args.change, &services, send).await;
+    let result = change::routes(context, &args.change, &services, send).await;
 
     // Open calls are also reported after a wait that has timed out, because a caller that hangs
     // has the most of them.
-    let is_made = match &ended {
+    let is_made = match &result {
         Ok(()) => true,
         Err(error) => error.exit() == ExitCode::WaitTimeout,
     };
     if is_made && args.change.waits() {
         warn_of_open_calls(context, &services).await;
     }
-    ended
+    result
 }
 
 /// Warns of calls that are still open to groups without weight. The rollback is already made, so

@@ -205,8 +205,8 @@ pub(crate) async fn run(
 
     let part_of = format!("{}/{}", args.service, args.group);
     let zone = args.instance.zone.as_deref().unwrap_or_default();
-    // The relay serves until it is dropped. Most programs do not use it, so it must never prevent
-    // the start.
+    // The relay serves until it is dropped, so `relay` must live to the end of this function. Most
+    // programs do not use the relay, so a failure to start it is only logged.
     let relay = XdsRelay::start(global, output, &plan.log.id, zone, &part_of).await;
     match &relay {
         Ok(relay) => plan
@@ -219,7 +219,7 @@ pub(crate) async fn run(
 }
 
 impl RunArgs {
-    /// Creates the plan. It reports all errors that can be found without the registry, before the
+    /// Creates the plan. This reports all errors that can be found without the registry, before the
     /// program is started.
     fn plan(&self, global: &GlobalArgs, output: Output) -> Result<Plan, CliError> {
         let invalid = |message: String| CliError::new(ExitCode::InvalidArgument, message);
@@ -227,20 +227,21 @@ impl RunArgs {
             (Some(address), _) => Address::parse(address),
             (None, port) => Address::new(&self.host, port.unwrap_or_default()),
         };
-        let parsed = address.map_err(invalid)?;
-        if let Some(warning) = parsed.warning(&global.endpoints) {
+        let parsed_address = address.map_err(invalid)?;
+        if let Some(warning) = parsed_address.warning(&global.endpoints) {
             output.warn(&warning);
         }
-        let address = parsed.to_string();
+        let address = parsed_address.to_string();
 
         let flags = &self.instance;
         let credentials = global.credentials()?;
-        let served = if flags.serves_tls { credentials } else { None };
-        if flags.serves_tls && served.is_none() {
+        let served_credentials = if flags.serves_tls { credentials } else { None };
+        if flags.serves_tls && served_credentials.is_none() {
             let message = "--serves-tls needs the certificate of the instance: --tls DIR";
             return Err(invalid(message.to_owned()));
         }
-        let check = Check::parse(&self.checks.check, &address, served.as_ref()).map_err(invalid)?;
+        let check = Check::parse(&self.checks.check, &address, served_credentials.as_ref())
+            .map_err(invalid)?;
 
         flags.check(&self.service, &self.group).map_err(invalid)?;
         let id = flags.id.clone().unwrap_or_else(|| address.clone());
@@ -256,7 +257,7 @@ impl RunArgs {
 
         Ok(Plan {
             program,
-            address: parsed,
+            address: parsed_address,
             log: Log {
                 output,
                 service: self.service.clone(),
@@ -289,6 +290,7 @@ impl RunArgs {
         };
 
         Ok(Rules {
+            // `supervise` sets this field after it has probed the port.
             is_port_open: false,
             start_within: self.checks.start_timeout,
             check_interval: self.checks.check_interval,
@@ -316,7 +318,8 @@ impl RunArgs {
             ("TRIMTAB_INSTANCE_ID", id.to_owned()),
             ("TRIMTAB_ADDRESS", address.to_owned()),
             ("TRIMTAB_ZONE", zone),
-            // A program with the client crate must serve as this command registers it.
+            // This command registers the instance. So a program with the client crate must not
+            // register itself, and must use TLS exactly if the registration says so.
             ("TRIMTAB_REGISTER", "false".to_owned()),
             ("TRIMTAB_SERVES_TLS", self.instance.serves_tls.to_string()),
             ("TRIMTAB_ENDPOINTS", global.endpoints.clone()),

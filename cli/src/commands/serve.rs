@@ -89,10 +89,10 @@ pub(crate) async fn run(
     config.dropped_log_lines = queue::dropped_lines();
 
     let mut stdin = command.until_stdin_closes.then(stdin_lines);
-    let asked = replica_asked_to_stop()?;
+    let stop_signal = replica_asked_to_stop()?;
     let mut stop = pin!(async {
         tokio::select! {
-            () = asked => Ok(()),
+            () = stop_signal => Ok(()),
             () = closed(&mut stdin) => Ok(()),
         }
     });
@@ -113,10 +113,14 @@ async fn run_replica(
     let replica = config.id;
     let data_dir = config.data_dir.display().to_string();
 
-    // With an empty data directory, the start may wait for the other replicas.
+    // With an empty data directory, the start may wait for the other replicas. A signal must be
+    // able to end that wait.
     let node = tokio::select! {
         started = Node::start(config) => started.map_err(|error| failed(&error))?,
-        asked = stop.as_mut() => return Ok(asked.map(|()| false)?),
+        stopped = stop.as_mut() => {
+            stopped?;
+            return Ok(false);
+        }
     };
 
     let listeners = node.listeners();
@@ -130,13 +134,13 @@ async fn run_replica(
         http: listeners.http,
     };
 
-    let ended = tokio::select! {
+    let must_restart = tokio::select! {
         failed = serve(&node, &ready, output) => failed.map(|()| false),
         () = node.must_rejoin() => Ok(true),
-        asked = stop => asked.map(|()| false).map_err(CliError::from),
+        stopped = stop => stopped.map(|()| false).map_err(CliError::from),
     };
     node.shutdown().await;
-    ended
+    must_restart
 }
 
 /// Prints a line when the replica serves. Returns only if the replica fails.
@@ -181,6 +185,7 @@ fn with_causes(error: &dyn std::error::Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {
         let more = error.to_string();
+        // Some errors already include their cause in their own text.
         if !text.contains(&more) {
             text.push_str(": ");
             text.push_str(&more);

@@ -139,7 +139,8 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
         }
         Verb::Remove(args) => {
             let options = args.change.options(args.force);
-            // An empty namespace, as from an unset variable, must not mean all.
+            // An unset shell variable gives `SOURCE/`, which must not remove all namespaces of the
+            // source. So that text is sent whole, as the name of a source.
             let (source, namespace) = match args.source.split_once('/') {
                 Some((source, namespace)) if !namespace.is_empty() => (source, Some(namespace)),
                 _ => (args.source.as_str(), None),
@@ -238,7 +239,8 @@ fn allowed_table(allowed: &[AllowedNamespace]) -> String {
     format!("\n{}", table.render())
 }
 
-/// A new leader does not know how long a source without a stream has been silent.
+/// Formats the age of a source's data. For a source without a stream, the age is only a lower
+/// bound, because a new leader does not know how long the source was silent before.
 fn current_as_of(source: &SourceStatus) -> String {
     let age = format_seconds(source.silent_for().unwrap_or_default());
     if source.active.is_empty() {

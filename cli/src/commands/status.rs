@@ -102,10 +102,10 @@ impl Shown {
 
     /// The number of alarms that fail `--check`.
     fn alarms(&self) -> usize {
-        let counts = |alarm: &&Alarm| alarm.severity() != Severity::Warning;
+        let fails_check = |alarm: &&Alarm| alarm.severity() != Severity::Warning;
         match self {
-            Self::Service(status) => status.alarms.iter().filter(counts).count(),
-            Self::All(listing) => listing.alarms().filter(counts).count(),
+            Self::Service(status) => status.alarms.iter().filter(fails_check).count(),
+            Self::All(listing) => listing.alarms().filter(fails_check).count(),
         }
     }
 }
@@ -132,9 +132,11 @@ fn callers_cell(confirmed: u32, callers: u32) -> Cell {
 /// Shows the calls per second, as the console does. Without calls it shows a dash and not 0,
 /// because a caller may report nothing.
 fn rate_cell(calls: u64, window: Option<Duration>) -> Cell {
-    match window.filter(|window| calls > 0 && !window.is_zero()) {
-        Some(window) => format_rate(calls as f64 / window.as_secs_f64()).into(),
-        None => NOTHING.into(),
+    match window {
+        Some(window) if calls > 0 && !window.is_zero() => {
+            format_rate(calls as f64 / window.as_secs_f64()).into()
+        }
+        _ => NOTHING.into(),
     }
 }
 

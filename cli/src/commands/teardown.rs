@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between requests while the group is still in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// No request is repeated with less time than this. Its outcome could be unknown at the time limit.
+/// The time that must be left to repeat a request. With less time, the time limit could cut the
+/// request off, and the command would not know whether the teardown was made.
 const REQUEST_TIME: Duration = Duration::from_millis(2_500);
 
 /// The default of `--quiet` in the registry.
@@ -128,7 +129,7 @@ async fn send_when_unused(
     options: &ChangeOptions,
 ) -> Result<TeardownResponse, Error> {
     let waits = args.change.waits();
-    let mut extra = args.quiet.unwrap_or(QUIET_DEFAULT);
+    let mut extra_wait = args.quiet.unwrap_or(QUIET_DEFAULT);
     let mut is_first_refusal = true;
 
     loop {
@@ -136,15 +137,17 @@ async fn send_when_unused(
             Err(Error::NotReady(reason)) => reason,
             answer => return answer,
         };
-        if !waits || context.wait_left_beyond(extra) < RETRY_INTERVAL + REQUEST_TIME {
-            // All checks of a teardown have the same exit code.
+        if !waits || context.wait_left_beyond(extra_wait) < RETRY_INTERVAL + REQUEST_TIME {
+            // The command gives up. It reports a refusal and not `NotReady`, so that all failed
+            // checks of a teardown have the same exit code.
             return Err(Error::Refused(reason));
         }
 
         if is_first_refusal {
             is_first_refusal = false;
             context.output.note(&format!("waiting: {reason}"));
-            extra = extra.saturating_add(slowest_confirmation(context, &args.service).await);
+            extra_wait =
+                extra_wait.saturating_add(slowest_confirmation(context, &args.service).await);
         }
         sleep(RETRY_INTERVAL).await;
     }
@@ -152,6 +155,7 @@ async fn send_when_unused(
 
 /// Returns the longest time that a third-party caller of the service can need to confirm a route.
 async fn slowest_confirmation(context: &Context, service: &str) -> Duration {
+    // The result only extends a wait, so an error counts as no extra time.
     let status = context.admin.describe(service).await.unwrap_or_default();
     let seconds = status
         .third_party_callers
@@ -174,12 +178,13 @@ async fn for_retirement(
     let mut remaining = Vec::new();
     let mut complete = false;
     let mut in_flight = 0;
-    let extra = waited.saturating_add(args.end_streams_after.unwrap_or_default());
-    let time_left = || context.wait_left_beyond(extra);
+    let extra_wait = waited.saturating_add(args.end_streams_after.unwrap_or_default());
+    let time_left = || context.wait_left_beyond(extra_wait);
 
     loop {
         match context.admin.describe(&args.service).await {
-            // A replica without a leader may not know the group yet.
+            // A replica without a leader may not know the group yet. Its answer is ignored, because
+            // the group would seem to be gone.
             Ok(status) if status.possibly_stale => {}
             Ok(status) => {
                 let group = status.group(&args.group);
@@ -189,8 +194,8 @@ async fn for_retirement(
                 remaining = status.instances;
                 remaining.retain(|detail| detail.instance().group == args.group);
 
-                let is_over = |time| sent.elapsed() >= waited.saturating_add(time);
-                let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(is_over);
+                let has_passed = |time| sent.elapsed() >= waited.saturating_add(time);
+                let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(has_passed);
                 let cannot_be_stopped = remaining
                     .iter()
                     .all(|detail| detail.origin.is_some() || is_eureka_instance(detail));

@@ -54,7 +54,8 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
 
     loop {
         let is_over = context.wait_left().is_zero();
-        match context.admin.resolve(&args.service, false).await {
+        let linearizable = false;
+        match context.admin.resolve(&args.service, linearizable).await {
             Ok(view) => {
                 ready = Some(ready_in(&view, &args.group));
                 possibly_stale = view.possibly_stale;
@@ -64,23 +65,27 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
                 possibly_stale = false;
             }
             Err(error) if !error.is_transient() => return Err(error.into()),
-            // The last error of a replica is more useful than the timeout.
+            // No replica has ever answered. This last attempt may only have run out of time, so an
+            // earlier error says more about the cause.
             Err(error) if is_over && ready.is_none() => {
                 return Err(last_error.unwrap_or(error).into());
             }
             Err(error) => last_error = Some(error),
         }
 
-        let now = Readiness {
+        let readiness = Readiness {
             service: &args.service,
             group: &args.group,
             ready: ready.unwrap_or_default(),
         };
-        let sentence = format!("{} of {}: {} ready", now.group, now.service, now.ready);
-        if now.ready >= args.ready {
+        let sentence = format!(
+            "{} of {}: {} ready",
+            readiness.group, readiness.service, readiness.ready
+        );
+        if readiness.ready >= args.ready {
             output.clear_progress();
             context.note_if_stale(possibly_stale);
-            return output.result(&now, |_| format!("{sentence}\n"));
+            return output.result(&readiness, |_| format!("{sentence}\n"));
         }
         if is_over {
             output.clear_progress();

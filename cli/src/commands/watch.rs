@@ -29,19 +29,19 @@ pub(crate) struct WatchArgs {
 pub(crate) async fn run(args: &WatchArgs, context: &Context) -> Result<(), CliError> {
     let name = format!("trimtab watch of {}", default_actor());
     let mut watch = context.admin.watch(&args.service, &name);
-    let mut lost = false;
+    let mut has_warned = false;
     loop {
         match watch.next().await {
             Ok(event) => {
                 context.output.line(&event, line)?;
-                lost = false;
+                has_warned = false;
             }
-            // Without --timeout, it continues forever, and warns once.
+            // Without --timeout, the watch outlasts any outage, and warns once for each.
             Err(error) if error.is_transient() && context.timeout().is_none() => {
-                if !lost {
+                if !has_warned {
                     context.output.warn(&error.to_string());
                 }
-                lost = true;
+                has_warned = true;
             }
             Err(error) => return Err(error.into()),
         }

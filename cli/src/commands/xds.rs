@@ -2,7 +2,7 @@
 //! registry.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -94,12 +94,12 @@ struct Node<'a> {
 /// Validates `--part-of`, because the registry would ignore a value that is not valid.
 fn part_of(text: &str) -> Result<String, &'static str> {
     let is_name = |name: &str| {
-        let signs = ['.', '_', '-'];
+        let punctuation = ['.', '_', '-'];
         (1..=63).contains(&name.len())
-            && name.trim_matches(signs) == name
+            && name.trim_matches(punctuation) == name
             && name
                 .chars()
-                .all(|letter| letter.is_ascii_alphanumeric() || signs.contains(&letter))
+                .all(|letter| letter.is_ascii_alphanumeric() || punctuation.contains(&letter))
     };
 
     let service = text.split('/').next().unwrap_or_default();
@@ -130,29 +130,15 @@ pub(crate) async fn run(
         [] => Servers::from_replicas(context).await?,
         named => Servers::parse(named)?,
     };
+    let node_id = args.node.clone().or_else(actor::host);
     let node = Node {
-        id: args
-            .node
-            .clone()
-            .or_else(actor::host)
-            .unwrap_or_else(|| "unnamed".to_owned()),
+        id: node_id.unwrap_or_else(|| "unnamed".to_owned()),
         zone: &args.zone,
     };
 
     let mut bootstrap = match args.reader {
-        Reader::Grpc if tls.is_some() && servers.0.len() > 1 => {
-            let cause = "with TLS, gRPC clients accept only one name for all replicas";
-            let hint = "name it, for example --servers trimtab:7080. In DNS it needs the addresses of all replicas, and \
-                in their certificates it must be a host";
-            return Err(CliError::new(ExitCode::Refused, cause).hint(hint));
-        }
         Reader::Grpc => {
-            if servers.0.len() > 1 {
-                context.output.warn(
-                    "gRPC in Go and Java cannot use several addresses, and fails all calls with this file. \
-                    For them, give one name for all replicas: --servers NAME:PORT",
-                );
-            }
+            check_grpc_servers(&servers, tls.is_some(), context)?;
             grpc::bootstrap(&node, &servers.target().await?, tls.as_ref(), tls.as_ref())
         }
         Reader::Envoy => {
@@ -179,9 +165,43 @@ pub(crate) async fn run(
         }
     }
 
-    // Clients read JSON, so the output is JSON in any format.
+    write_bootstrap(&bootstrap, args.out.as_deref(), context)
+}
+
+/// Checks that gRPC clients can use `servers`. With TLS, no client accepts several addresses, so
+/// they are refused. Without TLS, only some clients fail, so there is a warning.
+fn check_grpc_servers(
+    servers: &Servers,
+    uses_tls: bool,
+    context: &Context,
+) -> Result<(), CliError> {
+    if servers.0.len() <= 1 {
+        return Ok(());
+    }
+
+    if uses_tls {
+        let cause = "with TLS, gRPC clients accept only one name for all replicas";
+        let hint = "name it, for example --servers trimtab:7080. In DNS it needs the addresses of all replicas, and \
+                    in their certificates it must be a host";
+        return Err(CliError::new(ExitCode::Refused, cause).hint(hint));
+    }
+
+    context.output.warn(
+        "gRPC in Go and Java cannot use several addresses, and fails all calls with this file. \
+         For them, give one name for all replicas: --servers NAME:PORT",
+    );
+    Ok(())
+}
+
+/// Writes the bootstrap to the file `out`, or to stdout. The clients read JSON, so the text is JSON
+/// whatever `--output` says.
+fn write_bootstrap(
+    bootstrap: &serde_json::Value,
+    out: Option<&Path>,
+    context: &Context,
+) -> Result<(), CliError> {
     let text = format!("{bootstrap:#}\n");
-    let Some(path) = &args.out else {
+    let Some(path) = out else {
         return context.output.text(&text);
     };
     std::fs::write(path, text).map_err(|error| {
@@ -192,7 +212,8 @@ pub(crate) async fn run(
     })
 }
 
-/// The bootstrap for a program below `trimtab run`, whose relay adds TLS for the registry.
+/// Returns the bootstrap for a program that `trimtab run` starts. The program reaches the registry
+/// through a local relay, which adds TLS. So the bootstrap has TLS only for the calls to services.
 pub(crate) fn bootstrap_for_relay(
     global: &GlobalArgs,
     relay: SocketAddr,

@@ -4,7 +4,9 @@ use trimtab_proto::v1::{Alarm, Severity};
 
 use crate::output::table::{BAD, NOTICE, PLAIN, with_command, wrapped};
 
-/// Formats an alarm below `indent` and its label. Its first line has the headline.
+/// Formats an alarm as a paragraph that starts with `indent` and the label `alarm:` or `warning:`.
+/// If the alarm has details, each of them and the advice start a new line, aligned with the
+/// message.
 pub(crate) fn text(indent: &str, alarm: &Alarm) -> String {
     let (label, style) = match alarm.severity() {
         Severity::Warning => (format!("{indent}warning:"), NOTICE),
@@ -17,22 +19,22 @@ pub(crate) fn text(indent: &str, alarm: &Alarm) -> String {
         };
     }
 
-    let below = " ".repeat(label.len());
+    let padding = " ".repeat(label.len());
     let mut text = wrapped(&label, style, &alarm.message);
     for sentence in &alarm.details {
-        text += &wrapped(&below, PLAIN, &format!("{sentence}."));
+        text += &wrapped(&padding, PLAIN, &format!("{sentence}."));
     }
     match &alarm.action {
         Some(action) => {
             text + &with_command(
-                &below,
+                &padding,
                 PLAIN,
                 &format!("{}:", alarm.advice),
                 &action.command,
             )
         }
         None if alarm.advice.is_empty() => text,
-        None => text + &wrapped(&below, PLAIN, &alarm.advice),
+        None => text + &wrapped(&padding, PLAIN, &alarm.advice),
     }
 }
 

@@ -96,6 +96,7 @@ pub(crate) fn format_count(number: u64) -> String {
 
 /// Formats calls a second, such as "0.3/s" or "1,200/s".
 pub(crate) fn format_rate(per_second: f64) -> String {
+    // From 9.95 on, one decimal would round to "10.0", so the whole number is shown.
     if per_second < 9.95 {
         format!("{per_second:.1}/s")
     } else {

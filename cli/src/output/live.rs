@@ -21,9 +21,9 @@ impl Live {
     }
 
     /// Draws new text. No line may be wider than the terminal, and all lines must fit its height.
-    pub(crate) fn draw(&mut self, text: &str, mut to: impl Write) -> io::Result<()> {
+    pub(crate) fn draw(&mut self, text: &str, mut terminal: impl Write) -> io::Result<()> {
         self.lines = text.lines().count();
-        to.write_all(text.as_bytes())?;
-        to.flush()
+        terminal.write_all(text.as_bytes())?;
+        terminal.flush()
     }
 }

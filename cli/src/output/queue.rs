@@ -2,7 +2,7 @@
 //! terminal is stopped.
 //!
 //! A thread for each stream writes the lines. Lines that do not fit in the queue, or that the
-//! stream refuses, are dropped and counted. A later line has their number.
+//! stream refuses, are dropped and counted. A later line reports how many were dropped.
 //!
 //! `tracing-appender` does not fit: it limits lines and not bytes, and prints to stdout when its
 //! flush times out.
@@ -105,7 +105,8 @@ impl Queue {
 
     /// Runs until the process ends.
     fn write_to(&self, mut stream: impl Write, is_json: bool) {
-        // One write for each line, so that other writers of the same pipe cannot split it.
+        // Each line is written with one call, so that other writers of the same pipe cannot split
+        // the line.
         let mut write = |line: &[u8]| stream.write_all(line).and_then(|()| stream.flush());
         let mut unreported = 0;
         loop {

@@ -80,30 +80,33 @@ impl Table {
     }
 
     /// Shortens the cells of a column so that the lines fit [`WIDTH`]. A cell keeps at least
-    /// `least` characters.
-    pub(crate) fn fit(&mut self, column: usize, least: usize) {
-        self.shorten(column, least, |text, kept| {
+    /// `width_min` characters.
+    pub(crate) fn fit(&mut self, column: usize, width_min: usize) {
+        self.shorten(column, width_min, |text, kept| {
             text.chars().take(kept).chain(['…']).collect()
         });
     }
 
     /// As [`Self::fit`], but cuts off the front. gRPC methods differ only at their ends.
-    pub(crate) fn fit_keeping_end(&mut self, column: usize, least: usize) {
-        self.shorten(column, least, |text, kept| {
+    pub(crate) fn fit_keeping_end(&mut self, column: usize, width_min: usize) {
+        self.shorten(column, width_min, |text, kept| {
             let end = text.chars().skip(text.chars().count() - kept);
             ['…'].into_iter().chain(end).collect()
         });
     }
 
-    fn shorten(&mut self, column: usize, least: usize, cut: fn(&str, usize) -> String) {
+    fn shorten(&mut self, column: usize, width_min: usize, cut: fn(&str, usize) -> String) {
         let columns = self.columns.len();
         let cells_width: usize = (0..columns).map(|column| self.width(column)).sum();
-        let line = cells_width + GAP.len() * columns.saturating_sub(1);
-        let most = (self.width(column) + WIDTH).saturating_sub(line).max(least);
+        let line_width = cells_width + GAP.len() * columns.saturating_sub(1);
+        // The column may use whatever the other columns leave of the line.
+        let width_max = (self.width(column) + WIDTH)
+            .saturating_sub(line_width)
+            .max(width_min);
 
         let cells = self.rows.iter_mut().filter_map(|row| row.get_mut(column));
-        for cell in cells.filter(|cell| cell.text.chars().count() > most) {
-            cell.text = cut(&cell.text, most - 1);
+        for cell in cells.filter(|cell| cell.text.chars().count() > width_max) {
+            cell.text = cut(&cell.text, width_max - 1);
         }
     }
 
@@ -195,6 +198,7 @@ fn wrap<'a>(label: &str, style: Style, words: impl Iterator<Item = &'a str>) -> 
 
     for word in words {
         let width = word.chars().count();
+        // The first word always stays on the line of the label, even if it is too long.
         if column >= indent && column + 1 + width > WIDTH {
             let _ = write!(out, "\n{:indent$}{word}", "");
             column = indent + width;

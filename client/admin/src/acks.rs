@@ -56,7 +56,7 @@ impl Acks {
 
         let started = Instant::now();
         loop {
-            if let Some(progress) = self.ask().await? {
+            if let Some(progress) = self.receive().await? {
                 self.complete = progress.complete;
                 return Ok(Some(progress));
             }
@@ -71,7 +71,7 @@ impl Acks {
     }
 
     /// Returns the next message, or `None` if the stream broke.
-    async fn ask(&mut self) -> Result<Option<wire::AcksResponse>, Error> {
+    async fn receive(&mut self) -> Result<Option<wire::AcksResponse>, Error> {
         let (mut answers, connection) = match self.answers.take() {
             Some(answers) => answers,
             None => self.open().await?,
@@ -83,6 +83,7 @@ impl Acks {
                 return Ok(Some(answer));
             }
             Ok(Err(status)) => {
+                // These errors are about the request, so another replica would return them too.
                 let error = Error::from_status("Acks", status);
                 if matches!(
                     error,

@@ -57,6 +57,7 @@ pub struct AdminClient {
     deadline: Option<Duration>,
     /// The default deadline of changes.
     pub(crate) change_deadline: Duration,
+    /// Called when no replica has answered a change for a second.
     pub(crate) on_retry: fn(&Error),
     /// The time at which all requests together must have ended.
     end: Option<Instant>,
@@ -65,8 +66,8 @@ pub struct AdminClient {
 }
 
 impl AdminClient {
-    /// Creates a client. The deadline of a request is [`DEFAULT_DEADLINE`], 5 seconds. That of a
-    /// change of the replicas is 16 seconds.
+    /// Creates a client. The deadline of a request is [`DEFAULT_DEADLINE`], 5 seconds. A change
+    /// of the replicas has 16 seconds.
     pub fn new(cluster: Replicas) -> Self {
         Self {
             cluster,
@@ -277,9 +278,9 @@ impl AdminClient {
     /// # Errors
     /// [`AdminClient`] lists the errors. If one page fails, nothing is returned.
     pub async fn describe_all(&self) -> Result<wire::DescribeAllResponse, Error> {
-        let mut all = wire::DescribeAllResponse::default();
+        let mut merged = wire::DescribeAllResponse::default();
         for _ in 0..PAGES_MAX {
-            let after = all
+            let after = merged
                 .services
                 .last()
                 .map(|last| last.service.clone())
@@ -294,15 +295,15 @@ impl AdminClient {
                 })
                 .await?;
 
-            all.more = page.more && !page.services.is_empty();
-            all.services.extend(page.services);
-            all.alarms = page.alarms;
-            all.possibly_stale |= page.possibly_stale;
-            if !all.more {
+            merged.more = page.more && !page.services.is_empty();
+            merged.services.extend(page.services);
+            merged.alarms = page.alarms;
+            merged.possibly_stale |= page.possibly_stale;
+            if !merged.more {
                 break;
             }
         }
-        Ok(all)
+        Ok(merged)
     }
 
     /// The last `limit` changes of a service, newest first. With `None` or 0, these are all changes

@@ -15,9 +15,10 @@ use trimtab_client::registry::{ReplicaChannel, Retry};
 impl AdminClient {
     /// Sends a change until a replica answers.
     ///
-    /// Each attempt has the same request id, so the change is made once. It also has the revision
-    /// at which the first attempt started. A hanging replica may process an old attempt later. That
-    /// attempt is refused if another request was answered since.
+    /// Each attempt has the same request id, so the change is made once. Each attempt also has the
+    /// revision at which the first one started, because a hanging replica may process an old
+    /// attempt later. By that revision, the registry refuses the attempt if another request was
+    /// answered since.
     pub(crate) async fn change<T, F, Fut>(
         &self,
         request: &'static str,
@@ -29,18 +30,18 @@ impl AdminClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
-        let within = self.time_for_change(request)?;
+        let time_limit = self.time_for_change(request)?;
         let cluster = self.cluster.clone().persistent(self.on_retry);
 
         let current = cluster
-            .call(request, Retry::ReadOnly, within, |channel| async move {
-                let asked = wire::GetRevisionRequest {};
-                routing(channel).get_revision(asked).await
+            .call(request, Retry::ReadOnly, time_limit, |channel| async move {
+                let query = wire::GetRevisionRequest {};
+                routing(channel).get_revision(query).await
             })
             .await?;
 
         let options = convert::options_to_wire(options, current.revision);
-        let left = within.saturating_sub(started.elapsed());
+        let left = time_limit.saturating_sub(started.elapsed());
         cluster
             .call(request, Retry::Idempotent, left, |channel| {
                 attempt(channel, options.clone())
@@ -62,14 +63,14 @@ impl AdminClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
-        let within = self.time_for_change(request)?;
+        let time_limit = self.time_for_change(request)?;
 
         loop {
             match self.change(request, options, &mut attempt).await {
-                Err(Error::Conflict(reason)) if insists && started.elapsed() < within => {
+                Err(Error::Conflict(reason)) if insists && started.elapsed() < time_limit => {
                     tracing::debug!(request, reason, "starting the change again");
                 }
-                answered => return answered,
+                result => return result,
             }
         }
     }

@@ -56,28 +56,29 @@ impl AdminClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
-        let within = self.time_for(request, DEFAULT_DEADLINE)?;
+        let time_limit = self.time_for(request, DEFAULT_DEADLINE)?;
         let first = self
             .cluster
-            .open(request, Retry::ReadOnly, within, &mut attempt);
+            .open(request, Retry::ReadOnly, time_limit, &mut attempt);
         let (mut answer, mut connection) = first.await?;
 
-        let within = within.min(started.elapsed() + SEARCH_TIME);
+        let time_limit = time_limit.min(started.elapsed() + SEARCH_TIME);
         for _ in 0..SEARCH_ANSWERS {
             if !answer.is_stale() {
                 break;
             }
 
             self.cluster.fail_over(connection);
-            let left = within.saturating_sub(started.elapsed());
+            let left = time_limit.saturating_sub(started.elapsed());
             match self
                 .cluster
                 .open(request, Retry::ReadOnly, left, &mut attempt)
                 .await
             {
                 Ok(next) => (answer, connection) = next,
-                // Only a replica with a leader sends this error.
+                // Only a replica with a leader sends this error, so it beats the stale answer.
                 Err(error @ Error::NotFound(_)) => return Err(error),
+                // After any other error, the stale answer is better than none.
                 Err(_) => break,
             }
         }

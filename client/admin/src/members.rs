@@ -10,7 +10,8 @@ use crate::stubs::cluster;
 use trimtab_client::Error;
 use trimtab_client::registry::Retry;
 
-/// The default deadline of a change of the replicas. It is written to the disks of a quorum.
+/// The default deadline of a change of the replicas. It is long, because such a change must be
+/// written to the disks of a quorum.
 const MEMBERS_DEADLINE: Duration = Duration::from_secs(16);
 
 /// The default time in which a readmitted replica must catch up. It may need a large snapshot.
@@ -71,13 +72,13 @@ impl AdminClient {
         let started = Instant::now();
         loop {
             let left = deadline.saturating_sub(started.elapsed());
-            let asked = self
-                .cluster
-                .call("PromoteReplica", Retry::Idempotent, left, |channel| {
-                    let request = request.clone();
-                    async move { cluster(channel).promote_replica(request).await }
-                });
-            match asked.await {
+            let promotion =
+                self.cluster
+                    .call("PromoteReplica", Retry::Idempotent, left, |channel| {
+                        let request = request.clone();
+                        async move { cluster(channel).promote_replica(request).await }
+                    });
+            match promotion.await {
                 Err(Error::NotReady(_)) if started.elapsed() + CATCH_UP_PAUSE < deadline => {
                     sleep(CATCH_UP_PAUSE).await;
                 }

@@ -173,7 +173,8 @@ impl AdminClient {
         &self,
         request: &wire::InspectMetricsRequest,
     ) -> Result<wire::InspectMetricsResponse, Error> {
-        // One attempt gets half of the time, and a scrape can take 4 seconds.
+        // This read gets the deadline of a change, because one attempt has only half of the time,
+        // and a scrape can take 4 seconds.
         let left = self.time_for_change("InspectMetrics")?;
         let attempt =
             |channel| async move { rollouts(channel).inspect_metrics(request.clone()).await };

@@ -53,6 +53,7 @@ pub struct ServiceWatch {
     deadline: Duration,
     service: String,
     hello: wire::Hello,
+    /// The newest view or absence that was returned.
     known: Known,
     /// The revision that a link has confirmed. 0: none.
     confirmed: u64,
@@ -66,7 +67,7 @@ pub struct ServiceWatch {
     reported_stale: bool,
 }
 
-/// The newest view.
+/// Identifies a view, or the absence of the service, so that a replica need not send it again.
 #[derive(Debug, Default, Clone, Copy)]
 struct Known {
     revision: u64,
@@ -131,7 +132,8 @@ impl ServiceWatch {
 
     /// Confirms all changes up to an earlier value of [`Self::revision`].
     pub fn confirm(&mut self, revision: u64) {
-        // The revisions begin again if the registry has lost its data.
+        // The revisions begin again if the registry has lost its data. A revision from before that
+        // must not confirm changes that this watch has not seen.
         self.confirmed = revision.min(self.known.revision);
         if let Some(stream) = &self.stream {
             self.send_ack(stream);
@@ -185,10 +187,16 @@ impl ServiceWatch {
                     self.cluster.fail_over(stream.connection);
                     drop(stream);
 
+                    // The position of the replica matters only in the search for a known cluster,
+                    // which this watch does not make.
                     let at = (0, Instant::now());
-                    let delay = self
-                        .reconnect
-                        .on_disconnect(at, &reason, true, &mut rand::rng());
+                    let was_established = true;
+                    let delay = self.reconnect.on_disconnect(
+                        at,
+                        &reason,
+                        was_established,
+                        &mut rand::rng(),
+                    );
                     sleep(delay.unwrap_or_default()).await;
                 }
             }
@@ -201,9 +209,9 @@ impl ServiceWatch {
             .cluster
             .open("Watch", Retry::ReadOnly, self.deadline, |channel| {
                 let (sender, receiver) = mpsc::channel(REQUESTS_QUEUED_MAX);
-                for ask in self.greeting() {
+                for kind in self.greeting() {
                     // The queue is empty, so it has space for both requests.
-                    let _ = sender.try_send(wire::WatchRequest { kind: Some(ask) });
+                    let _ = sender.try_send(wire::WatchRequest { kind: Some(kind) });
                 }
                 requests = Some(sender);
                 async move {
@@ -248,7 +256,8 @@ impl ServiceWatch {
         match answer.kind {
             Some(ResponseKind::Welcome(welcome)) => {
                 let before = std::mem::replace(&mut self.cluster_id, welcome.cluster_id);
-                // Revisions of different registries cannot be compared.
+                // Revisions of different registries cannot be compared. So the watch forgets its
+                // revision, and subscribes again to get the whole view.
                 if before != 0 && before != welcome.cluster_id {
                     self.known = Known::default();
                     self.confirmed = 0;
@@ -304,12 +313,14 @@ impl ServiceWatch {
 }
 
 impl OpenStream {
-    /// Returns the next message, or the reason to use another replica.
+    /// Returns the next message. The inner error is a reason to use another replica. The outer
+    /// error goes to the caller, because the registry has refused the watch itself.
     async fn receive(
         &mut self,
         is_stale: bool,
         reconnect: &Reconnect,
     ) -> Result<Result<wire::WatchResponse, DisconnectReason>, Error> {
+        // A replica without a leader is left after a silence, to look for one that has a leader.
         let time_limit = if is_stale {
             STALE_TIMEOUT
         } else {
@@ -328,16 +339,22 @@ impl OpenStream {
         };
 
         self.had_leader |= !answer.possibly_stale;
-        Ok(if matches!(answer.kind, Some(ResponseKind::GoingAway(_))) {
-            Err(DisconnectReason::GoingAway(None))
-        } else if !answer.possibly_stale {
-            Ok(answer)
-        } else if self.had_leader {
-            Err(DisconnectReason::LostLeader)
-        } else if reconnect.accepted(Instant::now()).stale {
-            Ok(answer)
+        if matches!(answer.kind, Some(ResponseKind::GoingAway(_))) {
+            return Ok(Err(DisconnectReason::GoingAway(None)));
+        }
+        if !answer.possibly_stale {
+            return Ok(Ok(answer));
+        }
+
+        // The replica has no leader. If it has just lost it, another replica may still have one.
+        if self.had_leader {
+            return Ok(Err(DisconnectReason::LostLeader));
+        }
+        let accepts_stale = reconnect.accepted(Instant::now()).stale;
+        if accepts_stale {
+            Ok(Ok(answer))
         } else {
-            Err(DisconnectReason::Stale)
-        })
+            Ok(Err(DisconnectReason::Stale))
+        }
     }
 }

@@ -107,7 +107,7 @@ pub struct InstanceExplanation {
         serialize_with = "serde_helpers::milliseconds_or_null"
     )]
     pub latency: Option<Duration>,
-    /// Whether it takes calls.
+    /// Whether the instance takes calls, and if not, why.
     pub verdict: Verdict,
 }
 
@@ -116,33 +116,33 @@ pub struct InstanceExplanation {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Verdict {
-    /// It takes calls of its group.
+    /// The instance takes calls of its group.
     Takes,
-    /// It takes calls for which the caller's zone has no capacity.
+    /// The instance takes calls for which the caller's zone has no capacity.
     TakesFromOtherZones,
-    /// Its group gets no calls now.
+    /// The group of the instance gets no calls now.
     GroupHasNoShare,
-    /// It is STARTING.
+    /// The instance is STARTING.
     NotReady,
-    /// It is DRAINING.
+    /// The instance is DRAINING.
     Draining,
-    /// It is not in the subset that this process connects to.
+    /// The instance is not in the subset that this process connects to.
     NotInSubset,
-    /// It is being connected.
+    /// The instance is being connected.
     Connecting,
     /// The connection broke or failed.
     NotConnected,
-    /// It has as many calls of this process as the server allows.
+    /// The instance has as many calls of this process as the server allows.
     NoFreeStream,
-    /// It is SUSPECT, and other instances of its group are READY.
+    /// The instance is SUSPECT, and other instances of its group are READY.
     Suspect,
-    /// The newest view dropped it. It is kept as a last resort.
+    /// The newest view dropped the instance, and this process keeps it as a last resort.
     Retained,
-    /// Outlier detection has ejected it.
+    /// Outlier detection has ejected the instance.
     Ejected,
     /// Instances of other zones take the calls.
     OtherZone,
-    /// Its state just changed. The next picker will use it.
+    /// The state of the instance has just changed. The next picker will use the instance.
     Changing,
 }
 
@@ -159,6 +159,8 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
         let groups = source.view.groups.iter().map(|group| {
             let position = self.position(&group.name);
             let by_weight = position.map(|position| self.localities(position));
+            // A group that only rules send calls to has its own picker, in which it is at position
+            // 0.
             let by_rule = || Some(self.rule_picker(&group.name)?.localities(0));
             let localities = by_weight.or_else(by_rule);
             let gets_calls = localities.is_some();
@@ -193,7 +195,7 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
     }
 }
 
-/// `endpoint` is `None` if this process does not connect to the instance.
+/// Describes one instance. `endpoint` is `None` if this process does not connect to the instance.
 fn explain_instance<C: Connection>(
     instance: &Instance,
     endpoint: Option<&Arc<Endpoint<C>>>,
@@ -263,17 +265,19 @@ fn note<C: Connection>(
     let position = picker.position(&group.name);
     let share = position.map_or(0.0, |position| picker.share(position));
     let is_named = |names: &[Arc<str>]| names.contains(&group.name);
-    let mut suspects = group
+    let mut active = group
         .instances
         .iter()
         .filter(|instance| localities.contains_key(&*instance.id))
-        .map(|instance| instance.status == InstanceStatus::Suspect);
+        .peekable();
+    let has_only_suspects = active.peek().is_some()
+        && active.all(|instance| instance.status == InstanceStatus::Suspect);
 
     if is_named(&fallback.unreachable) {
         Some(Note::Unreachable)
     } else if is_named(&fallback.in_panic) {
         Some(Note::Panic)
-    } else if suspects.next() == Some(true) && suspects.all(|is_suspect| is_suspect) {
+    } else if has_only_suspects {
         Some(Note::SuspectsOnly)
     } else if share * 10_000.0 > f64::from(group.weight) + 1.0 {
         Some(Note::TakesOver)

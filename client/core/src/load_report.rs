@@ -70,8 +70,9 @@ impl Loads {
         self.sampling.set_canary(canary, reads_bodies);
     }
 
-    /// Records that a call waits for an instance. `counts`: it was not sent to any instance before.
-    /// `rule_group` is set if a rule routes it.
+    /// Records that a call waits for an instance. Set `counts` if the call was not sent to any
+    /// instance before: only then is it an error if no instance is found. `rule_group` is set if a
+    /// rule routes the call.
     pub fn wait(&self, counts: bool, rule_group: Option<Arc<str>>) -> WaitingCall<'_> {
         WaitingCall {
             loads: counts.then_some(self),
@@ -90,12 +91,14 @@ impl Loads {
 
     /// The counts of a group, shared by its endpoints.
     pub(crate) fn group(&self, name: &Arc<str>) -> Arc<GroupLoad> {
-        self.load(name, false)
+        let by_rule = false;
+        self.load(name, by_rule)
     }
 
     /// The counts of the calls that rules send to a group.
     pub(crate) fn by_rule(&self, name: &Arc<str>) -> Arc<GroupLoad> {
-        self.load(name, true)
+        let by_rule = true;
+        self.load(name, by_rule)
     }
 
     fn load(&self, name: &Arc<str>, by_rule: bool) -> Arc<GroupLoad> {
@@ -127,6 +130,7 @@ impl Loads {
             .map(|(group, _)| (Arc::clone(group), in_flight(&groups, group)))
             .filter(|(_, in_flight)| *in_flight > 0)
             .collect();
+        // A group has a second key if rules route calls to it. Both keys gave the same total.
         counts.dedup_by(|(one, _), (other, _)| one == other);
         counts
     }
@@ -135,6 +139,8 @@ impl Loads {
     /// replica that has no report yet. Removes groups without endpoints after their last report.
     pub(crate) fn report(&self, now: Instant, all: bool) -> Vec<GroupReport> {
         let mut groups = self.groups();
+        // Endpoints share the counts of their group. Counts that only this map holds can get no
+        // more calls, so they are removed once they are reported.
         groups.retain(|_, load| Arc::strong_count(load) > 1 || load.has_changed());
 
         let baselines: Vec<_> = groups.values().filter_map(|load| load.baseline()).collect();

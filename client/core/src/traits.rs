@@ -47,7 +47,7 @@ impl Traits {
             UTF_8 => self.was_read,
             _ => self.knows_fields || !name.starts_with(FIELD),
         };
-        is_known && !self.names.iter().any(|own| own == name)
+        is_known && !self.names.iter().any(|present| present == name)
     }
 }
 

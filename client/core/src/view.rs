@@ -10,7 +10,7 @@ use crate::rules::Rules;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
     pub(crate) revision: u64,
-    /// Sorted by name. Contains every group that has an instance, weight or a rule.
+    /// The groups, sorted by name. Every group that has an instance, weight or a rule is included.
     pub(crate) groups: Vec<Group>,
     /// The balancing policy of the route.
     pub(crate) policy: Policy,
@@ -30,7 +30,7 @@ pub(crate) struct Group {
     pub(crate) state: GroupState,
     /// The weight in basis points.
     pub(crate) weight: u32,
-    /// Sorted by id.
+    /// The instances of the group, sorted by id.
     pub(crate) instances: Vec<Instance>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Instance {
     /// `host:port`.
     pub(crate) address: Arc<str>,
     pub(crate) zone: Arc<str>,
-    /// At least 1.
+    /// The capacity relative to the other instances of the group. It is at least 1.
     pub(crate) capacity: u32,
     pub(crate) metadata: Arc<BTreeMap<String, String>>,
     pub(crate) status: InstanceStatus,

@@ -65,8 +65,8 @@ impl Attempts {
             outcome = Empty,
         );
 
-        // Most calls have one attempt. Room for four would be too large for the fast path of
-        // malloc.
+        // Most calls have one attempt. `push` alone would allocate room for four, which is too
+        // large for the fast path of malloc.
         self.0.reserve_exact(1);
         self.0.push(Attempt {
             in_flight,
@@ -110,7 +110,7 @@ impl Attempts {
             let Attempt {
                 in_flight, span, ..
             } = self.0.remove(position);
-            return Poll::Ready(match response {
+            let event = match response {
                 Ok(mut response) => {
                     drop_unreadable(response.headers_mut());
                     span.record("outcome", "response");
@@ -120,7 +120,8 @@ impl Attempts {
                     span.record("outcome", &*failure.reason);
                     Event::Failure(in_flight, failure)
                 }
-            });
+            };
+            return Poll::Ready(event);
         }
 
         Poll::Pending
@@ -130,6 +131,7 @@ impl Attempts {
     pub(crate) fn supersede(&mut self, winner: &InFlight) {
         for Attempt { mut in_flight, .. } in self.0.drain(..) {
             in_flight.call.is_retried = true;
+            // Only an attempt that began before the winner has shown that its endpoint is slower.
             let had_more_time = in_flight.context().started < winner.context().started;
             in_flight.end(if had_more_time {
                 Outcome::Overtaken

@@ -14,11 +14,12 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// Converts the gRPC status in headers or trailers.
 fn grpc_status(headers: &HeaderMap, limit: Option<Limit>) -> Option<Status> {
-    Some(match grpc_code(headers)? {
+    let status = match grpc_code(headers)? {
         // Some servers, for example tonic's, return this code when the deadline is exceeded.
         Code::Cancelled if limit.is_some_and(|limit| limit.is_reached()) => Status::TIMEOUT,
         code => Status::grpc(code as u16),
-    })
+    };
+    Some(status)
 }
 
 fn outcome_of(status: Status) -> Outcome {
@@ -66,6 +67,7 @@ pub(crate) fn response_head(
     headers: &HeaderMap,
     limit: Option<Limit>,
 ) -> (Status, Option<Outcome>) {
+    // An HTTP status of 5xx is a failure, whatever gRPC status comes with it.
     let grpc = if code.is_server_error() {
         None
     } else {

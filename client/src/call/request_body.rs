@@ -13,7 +13,7 @@ use tonic::body::Body;
 pub(crate) enum RequestBody {
     /// The whole body. `None` if it is empty.
     Whole(Option<Bytes>),
-    /// `None` after it was sent.
+    /// A body that can be read only once. `None` after it was sent.
     Stream(Option<Body>),
 }
 
@@ -24,7 +24,8 @@ impl RequestBody {
             return Self::Whole(None);
         }
 
-        // This poll does not need to wake a task. The next poll registers the task.
+        // A waker that does nothing is enough. A body that is not ready is polled again when it is
+        // sent, and that poll registers the real waker.
         let mut context = Context::from_waker(Waker::noop());
         let mut poll = || Pin::new(&mut body).poll_frame(&mut context);
         let Poll::Ready(first) = poll() else {

@@ -25,7 +25,7 @@ use crate::service::ServiceChannel;
 /// The body of a response. The call counts as in flight until the body has ended or is dropped.
 pub struct ResponseBody {
     inner: Incoming,
-    /// `None` when the call has ended.
+    /// The call, while it is in flight. `None` when it has ended.
     in_flight: Option<InFlight>,
     /// Keeps the load reports running until the call has ended.
     channel: Arc<ServiceChannel>,
@@ -35,7 +35,8 @@ pub struct ResponseBody {
     is_grpc: bool,
     version: Version,
     limit: Option<Limit>,
-    /// Created when the caller must wait for the body. Most bodies arrive with the headers.
+    /// The timer for `limit`. It is created only when the caller must wait for the body, because
+    /// most bodies arrive with the headers.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -47,7 +48,8 @@ impl ResponseBody {
         mut in_flight: InFlight,
         limit: Option<Limit>,
     ) -> Self {
-        // Many HTTP callers look only at the status, and drop the body.
+        // Many HTTP callers look only at the status, and drop the body. Such a call must count as a
+        // success, and not as cancelled.
         let is_grpc = is_grpc(&head.headers);
         if !is_grpc {
             in_flight.set_outcome(Outcome::Success);
@@ -94,8 +96,11 @@ impl ResponseBody {
         }
     }
 
-    fn end_with(&mut self, (status, outcome): (calls::Status, Outcome)) {
-        if let (Some(in_flight), None) = (&mut self.in_flight, self.outcome) {
+    /// Ends the call with this status and outcome, unless the response headers have decided them.
+    fn end_with(&mut self, status: calls::Status, outcome: Outcome) {
+        if self.outcome.is_none()
+            && let Some(in_flight) = &mut self.in_flight
+        {
             in_flight.call.status = status;
         }
         self.end(outcome);
@@ -110,8 +115,9 @@ impl ResponseBody {
 
         in_flight.call.end_body();
         let head = in_flight.call.status;
-        let end = classify::response_end(head, Some(trailers), self.is_grpc, self.limit);
-        self.end_with(end);
+        let (status, outcome) =
+            classify::response_end(head, Some(trailers), self.is_grpc, self.limit);
+        self.end_with(status, outcome);
     }
 
     /// Records a part of the body. Without gRPC, the call ends with the last part.
@@ -155,7 +161,7 @@ impl ResponseBody {
     }
 
     /// Ends the call. Returns the error for an exceeded deadline.
-    fn late(&mut self, end: (calls::Status, Outcome)) -> Error {
+    fn end_late(&mut self, status: calls::Status, outcome: Outcome) -> Error {
         let address = self.address();
         let service = self.channel.service();
         let error = Error::Deadline {
@@ -165,12 +171,12 @@ impl ResponseBody {
                 .take()
                 .map_or_else(Default::default, |limit| limit.after),
         };
-        self.end_with(end);
+        self.end_with(status, outcome);
         error
     }
 
     /// Ends the call. Returns the error for an incomplete response.
-    fn broken(&mut self, outcome: Outcome, reason: String) -> Error {
+    fn end_broken(&mut self, outcome: Outcome, reason: String) -> Error {
         let broken = Error::Broken {
             service: self.channel.service().to_string(),
             address: self.address(),
@@ -195,11 +201,13 @@ impl Body for ResponseBody {
         let polled = Pin::new(&mut this.inner).poll_frame(cx);
 
         if this.is_late(&polled, cx) {
-            let end = match polled {
-                Poll::Pending => (calls::Status::TIMEOUT, Outcome::Failure),
-                Poll::Ready(_) => (calls::Status::STREAM_CLOSED, Outcome::Success),
+            let error = match polled {
+                // The instance has not sent the rest in time.
+                Poll::Pending => this.end_late(calls::Status::TIMEOUT, Outcome::Failure),
+                // Data is there, so the instance is not blamed. The caller may read too slowly.
+                Poll::Ready(_) => this.end_late(calls::Status::STREAM_CLOSED, Outcome::Success),
             };
-            return Poll::Ready(Some(Err(this.late(end))));
+            return Poll::Ready(Some(Err(error)));
         }
 
         polled.map(|frame| match frame {
@@ -216,13 +224,13 @@ impl Body for ResponseBody {
                     Outcome::ConnectionLost => Outcome::ConnectionLost,
                     _ => Outcome::Failure,
                 };
-                Some(Err(this.broken(outcome, with_causes(&error))))
+                Some(Err(this.end_broken(outcome, with_causes(&error))))
             }
             // If the server breaks off without an error, hyper ends the body as if it were
-            // complete.
+            // complete. With gRPC this can be noticed, because no status has ended the call.
             None if this.is_grpc && this.in_flight.is_some() && this.outcome.is_none() => {
                 let reason = "the response ended without a status".to_owned();
-                Some(Err(this.broken(Outcome::Failure, reason)))
+                Some(Err(this.end_broken(Outcome::Failure, reason)))
             }
             None => {
                 if let Some(in_flight) = &mut this.in_flight {

@@ -63,7 +63,8 @@ struct State {
 #[derive(Debug)]
 struct Connection {
     id: u64,
-    /// `None`: the connection takes no more calls, and ends with its last call.
+    /// Sends requests. `None` means that the connection is retired: it takes no more calls, and
+    /// ends with its last call.
     sender: Option<SendRequest<Body>>,
     spawner: Spawner,
     /// The number of calls in flight.
@@ -76,9 +77,11 @@ struct Connection {
 
 /// What an endpoint needs to take more calls.
 enum Need {
+    /// There is a free stream, or another connection would not help or is not allowed.
     Nothing,
+    /// All streams are in use, and an additional connection is allowed.
     Streams,
-    /// Has the reason why the last connection ended.
+    /// No connection takes calls. The text is the reason why the last connection ended.
     Connection(String),
 }
 
@@ -117,6 +120,7 @@ impl ConnectionSet {
         tokio::spawn(async move {
             let mut limit_checks = interval(LIMIT_INTERVAL);
             let ended = poll_fn(|cx| {
+                // The ticks only wake this task, so that it reads the limit again.
                 while limit_checks.poll_tick(cx).is_ready() {}
                 let polled = Pin::new(&mut requests).poll(cx);
                 let current = requests.current_max_send_streams();
@@ -129,7 +133,8 @@ impl ConnectionSet {
             let ended = ended.await;
 
             set.retire(id, reason(ended));
-            // This returns the unsent requests, so the connection must be retired before.
+            // Dropping `requests` returns the unsent requests to their calls, which try again. The
+            // connection is retired first, so that they do not pick it a second time.
             drop(requests);
         });
     }
@@ -220,7 +225,7 @@ impl ConnectionSet {
         });
     }
 
-    /// Call it after [`ConnectionSet::close`]. Waits until the last call has ended.
+    /// Waits until the last call has ended. Call it after [`ConnectionSet::close`].
     pub(crate) async fn ended(&self) {
         while !self.state().connections.is_empty() {
             self.exhausted.notified().await;
@@ -268,6 +273,7 @@ impl ConnectionSet {
         self.state.lock()
     }
 
+    /// Changes the state, removes retired connections without calls, and publishes the result.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let changed = change(&mut state);
@@ -327,7 +333,8 @@ impl State {
     }
 
     fn need(&self) -> Need {
-        // A server that allows no stream on one connection also allows none on the next connection.
+        // A connection with a limit of 0 does not count as full. Its server would allow no stream
+        // on an additional connection either.
         let is_full = |connection: &Connection| connection.limit > 0 && connection.free() == 0;
         match self.open().count() {
             0 => Need::Connection(self.last_end.clone()),

@@ -28,7 +28,7 @@ use crate::tls::ClientStream;
 /// a minute, and a request that is sent just then fails.
 const IDLE_MAX: Duration = Duration::from_secs(50);
 
-/// Each endpoint may have so many connections, however many the others have.
+/// The number of connections that each endpoint may have even when this process is at its limit.
 const CONNECTIONS_RESERVED: usize = 8;
 
 /// The connections to one endpoint.
@@ -39,12 +39,19 @@ pub(crate) struct Pool {
 
 #[derive(Default)]
 struct State {
-    /// The connections without a call, each with the end of its last call. The newest is last.
-    idle: Vec<(Connection, Instant)>,
+    /// The connections without a call. The one that was used last is at the end.
+    idle: Vec<IdleConnection>,
     /// The tasks that read and write. Dropping them closes their connections.
     tasks: JoinSet<hyper::Result<()>>,
+    /// When the last response arrived, on any connection.
     answered_at: Option<Instant>,
     is_closed: bool,
+}
+
+struct IdleConnection {
+    connection: Connection,
+    /// When the last call on the connection ended.
+    since: Instant,
 }
 
 pub(crate) struct Connection {
@@ -61,7 +68,7 @@ impl Pool {
     /// Takes the idle connection that was used last.
     pub(crate) fn take_idle(&self) -> Option<Connection> {
         let mut state = self.state.lock();
-        while let Some((connection, _)) = state.idle.pop() {
+        while let Some(IdleConnection { connection, .. }) = state.idle.pop() {
             if connection.sender.is_ready() {
                 return Some(connection);
             }
@@ -83,7 +90,7 @@ impl Pool {
     /// Starts HTTP on a new connection.
     pub(crate) async fn open(&self, stream: ClientStream) -> Result<Connection, String> {
         // After an upgrade, the socket outlives the task of the connection. So the socket itself
-        // owns what must end with it.
+        // owns the guards that signal its end and count it as open. The closure only holds them.
         let closed = CancellationToken::new();
         let guards = (closed.clone().drop_guard(), Counted::new());
         let socket = InspectReader::new(stream, move |_| {
@@ -137,7 +144,8 @@ impl Pool {
     fn put_idle(&self, connection: Connection) {
         let mut state = self.state.lock();
         if !state.is_closed {
-            state.idle.push((connection, Instant::now()));
+            let since = Instant::now();
+            state.idle.push(IdleConnection { connection, since });
         }
     }
 
@@ -149,7 +157,7 @@ impl Pool {
             let limit = if are_too_many() { INTERVAL } else { IDLE_MAX };
 
             let mut state = self.state.lock();
-            state.idle.retain(|(_, since)| since.elapsed() < limit);
+            state.idle.retain(|idle| idle.since.elapsed() < limit);
             while state.tasks.try_join_next().is_some() {}
         }
     }

@@ -87,16 +87,18 @@ pub(crate) struct Subchannel {
     suspicion: Arc<Notify>,
     connections: Arc<ConnectionSet>,
     http1: Arc<http1::Pool>,
-    /// Set at each read from one of the connections.
+    /// Set at each read from one of the connections, which shows that the server does not hang.
     heard: Arc<AtomicBool>,
-    /// One permit, for a lookup of the host name.
+    /// Has one permit, so that only one lookup of the host name runs at a time.
     lookup: Arc<Semaphore>,
     connect_timeout: ConnectTimeout,
+    /// Notified to end the delay before the next attempt to connect.
     retry_now: Notify,
     /// See [`ConnectionContext::connecting`].
     connecting: Weak<()>,
     /// A clone of `connecting`, while calls wait for an attempt that has not begun.
     next_attempt: Mutex<Option<Arc<()>>>,
+    /// Notified when a call could not connect, although the endpoint counts as connected.
     unreachable: Notify,
     closing: CancellationToken,
 }
@@ -118,7 +120,8 @@ pub(crate) struct ConnectionContext {
     pub(crate) attempts: Semaphore,
     /// Limits the number of concurrent lookups of host names.
     pub(crate) lookups: Arc<Semaphore>,
-    /// Cloned while calls wait for a connection that is being opened.
+    /// Counts, with its strong count, the connections that are worth waiting for. While a clone
+    /// exists, a call that finds no endpoint waits instead of failing.
     pub(crate) connecting: Arc<()>,
     /// A clone of `connecting`, from when a connection was opened until a picker has it.
     pub(crate) connected: Mutex<Option<Arc<()>>>,
@@ -194,12 +197,13 @@ impl Subchannel {
         self.connections.acquire()
     }
 
-    /// Call it when consecutive failures of calls reached their limit.
+    /// Wakes the task that builds pickers, because consecutive failures have reached their limit.
     pub(crate) fn suspect(&self) {
         self.suspicion.notify_one();
     }
 
-    /// Call it when a call could not connect. HTTP/2 connections notice that themselves.
+    /// Reports that a call could not connect, so that the endpoint is tested again. HTTP/2 needs no
+    /// such report, because its connections notice a lost endpoint themselves.
     pub(crate) fn report_unreachable(&self) {
         if self.state() == ConnectionState::Connected {
             self.unreachable.notify_one();
@@ -250,7 +254,8 @@ impl Subchannel {
 
         let began = Instant::now();
         let connected = self.limit_attempt(context, self.connect_tls(context)).await;
-        // A busy server with a short accept queue drops some connections, and still serves.
+        // A busy server with a short accept queue drops some connections, and still serves. So the
+        // endpoint counts as unreachable only if it has answered no other call in the meantime.
         if connected.is_err() && !self.http1.has_answered_since(began) {
             self.report_unreachable();
         }
@@ -273,7 +278,8 @@ impl Subchannel {
         let limit = self.connect_timeout.get();
         let timed_out = async {
             sleep_in_steps(ConnectTimeout::FIRST).await;
-            // Long attempts to dead endpoints must not delay those to live ones.
+            // A slow attempt gives its permit back and goes on. Otherwise attempts to dead
+            // endpoints could hold all permits, and delay the connections to live endpoints.
             drop(permit);
             sleep(limit - ConnectTimeout::FIRST).await;
         };
@@ -363,9 +369,10 @@ impl Subchannel {
         Some("a caller could not reach it".to_owned())
     }
 
-    /// Whether the server sends nothing on a new connection. A refused or reset connection is an
-    /// answer of the server's machine. A server that stops accepts no new connections, but may
-    /// still answer its calls.
+    /// Opens a new connection, and returns whether the server sends nothing on it.
+    ///
+    /// A refused or reset connection does not count as silence. A server that is shutting down
+    /// accepts no new connections, but may still answer its calls.
     async fn is_silent(&self, context: &ConnectionContext) -> bool {
         let _permit = context.attempts.acquire().await;
         let heard = Arc::default();
@@ -377,7 +384,8 @@ impl Subchannel {
     }
 
     fn set_state(&self, state: ConnectionState, context: &ConnectionContext) {
-        // Reports from before this change are outdated.
+        // Discards a pending `report_unreachable`. The report is about the former state, and would
+        // mark a new connection as lost.
         self.unreachable.notified().now_or_never();
 
         self.stats.set_state(state);
@@ -407,9 +415,11 @@ impl Connection for Subchannel {
     }
 
     fn retry_now(&self) {
-        // The lock comes first, so that an attempt that succeeds now removes the clone afterwards.
+        // The lock is taken before the state is read. If an attempt succeeds right now, `set_state`
+        // then clears `next_attempt` after this function has set it, so no clone is left behind.
         let mut next_attempt = self.next_attempt.lock();
-        // An attempt that is under way may have begun before the instance opened its port.
+        // Another attempt is requested even while one is under way, because that one may have begun
+        // before the instance opened its port.
         if self.state() != ConnectionState::Connected {
             *next_attempt = self.connecting.upgrade();
             self.retry_now.notify_one();
@@ -433,19 +443,7 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
         subchannel.set_state(ConnectionState::Disconnected, &context);
         subchannel.connections.close();
 
-        let last_calls = async {
-            subchannel.connections.ended().await;
-            subchannel.http1.close().await;
-        };
-        let reason = tokio::select! {
-            biased;
-            () = last_calls => return,
-            _ = async { context.closed.add().await } => "too many removed instances have calls without an answer",
-            () = context.tls.revoked(subchannel.tls_identity.as_deref()) => {
-                "the identity of the instance is revoked"
-            }
-        };
-        subchannel.connections.abort(reason);
+        finish_last_calls(&subchannel, &context).await;
     };
 
     let upkeep = async {
@@ -460,6 +458,24 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
         () = connections => {}
         () = upkeep => {}
     }
+}
+
+/// Waits until the calls of a closed subchannel have ended. Aborts its HTTP/2 connections if too
+/// many closed subchannels wait, or if the identity of the instance is revoked.
+async fn finish_last_calls(subchannel: &Subchannel, context: &ConnectionContext) {
+    let last_calls = async {
+        subchannel.connections.ended().await;
+        subchannel.http1.close().await;
+    };
+    let reason = tokio::select! {
+        biased;
+        () = last_calls => return,
+        _ = async { context.closed.add().await } => "too many removed instances have calls without an answer",
+        () = context.tls.revoked(subchannel.tls_identity.as_deref()) => {
+            "the identity of the instance is revoked"
+        }
+    };
+    subchannel.connections.abort(reason);
 }
 
 /// Opens the first connection. Opens an additional connection when all streams are in use, and a
@@ -480,11 +496,13 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
                 tracing::debug!(address = %subchannel.address, "instance connected");
                 subchannel.set_state(ConnectionState::Connected, context);
             }
-            // The other connections still take calls.
+            // Only an additional connection has failed. The endpoint stays connected, because its
+            // other connections still take calls.
             Err(reason) if subchannel.connections.takes_calls() => {
                 tracing::debug!(address = %subchannel.address, reason, "no additional connection");
             }
             Err(reason) => {
+                // Dropped first, or the calls that `went_down` wakes would continue to wait.
                 connecting = None;
                 subchannel.went_down(reason, context);
             }
@@ -495,8 +513,13 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
         let lost = subchannel.connection_needed(context.protocol).await;
         if connected.is_ok() {
             let Some(reason) = lost else {
+                // All streams are in use, so an additional connection is opened at once.
                 continue;
             };
+
+            // A connection that has lasted is replaced at once, and calls wait for that. After a
+            // short one the backoff applies, or a server that closes each connection would cause a
+            // busy loop.
             let was_stable = since.elapsed() >= STABLE_AFTER;
             if was_stable {
                 backoff.reset();
@@ -528,6 +551,7 @@ async fn end_when_it_hangs(subchannel: &Subchannel, context: &ConnectionContext)
         sleep(Duration::from_secs(1)).await;
         let has_calls = subchannel.connections.tick();
         let was_heard = subchannel.heard.swap(false, Ordering::Relaxed);
+        // The silence counts only from a second with calls, because an idle server sends nothing.
         if was_heard || (quiet_seconds == 0 && !has_calls) {
             quiet_seconds = 0;
             next_probe = QUIET_SECONDS;
@@ -539,6 +563,7 @@ async fn end_when_it_hangs(subchannel: &Subchannel, context: &ConnectionContext)
             continue;
         }
 
+        // The test takes seconds, in which the server may have answered on an older connection.
         let hangs =
             subchannel.is_silent(context).await && !subchannel.heard.load(Ordering::Relaxed);
         if hangs {

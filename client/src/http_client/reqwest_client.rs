@@ -40,7 +40,7 @@ const REDIRECTS_MAX: usize = 10;
 #[derive(Debug, Clone)]
 pub struct HttpClient {
     service: HttpService,
-    /// It only creates builders, and sends nothing.
+    /// A client of reqwest that only creates request builders, and sends nothing.
     requests: reqwest::Client,
 }
 
@@ -260,7 +260,8 @@ fn to_reqwest(
     Ok(response.into())
 }
 
-/// `reqwest::Error::is_timeout` knows a timeout by the kind of an I/O error.
+/// Converts an error of the response body. A timeout is wrapped in an I/O error, because that is
+/// how `reqwest::Error::is_timeout` recognizes it.
 fn to_body_error(error: Error) -> BoxError {
     if error.is_timeout() {
         io::Error::new(io::ErrorKind::TimedOut, error).into()

@@ -141,7 +141,8 @@ impl HttpService {
         );
 
         // A call reads the start of the body to see whether it can be sent twice. After that,
-        // hyper no longer knows its length, and some servers refuse a chunked body.
+        // hyper no longer knows its length and would send it in chunks, which some servers refuse.
+        // So the length is put into the header now.
         if let Some(length @ 1..) = request.body().size_hint().exact() {
             request
                 .headers_mut()

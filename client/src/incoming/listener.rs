@@ -28,11 +28,15 @@ use crate::tls::{self, Credentials};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum number of unfinished handshakes. They also use at most an eighth of the open files.
-/// Beyond it, the oldest handshake ends: it needs no certificate to begin.
+/// Beyond the limit, the oldest handshake is aborted. Anyone can begin a handshake, so stalled ones
+/// must not keep other callers out.
 const HANDSHAKES_MAX: usize = 256;
 
 /// The pause after an error of the listener. There may be no file descriptors.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
+
+/// The minimum time between two warnings about refused callers.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The idle time before a TCP keepalive probe, and the time between probes, as in Go's servers.
 /// Without them, the connections of a lost machine stay open for ever.
@@ -50,10 +54,12 @@ pub struct Incoming {
     connections: Connections,
     handshakes: JoinSet<io::Result<Secured>>,
     /// The tasks of `handshakes`, the oldest first. Some may have finished.
-    begun: VecDeque<AbortHandle>,
+    handshake_order: VecDeque<AbortHandle>,
+    /// The open connections of each identity, to limit the files that callers use.
     by_identity: OpenConnections,
     /// The end of the [`ERROR_PAUSE`] after the last attempt to accept, if that has failed.
     pause: Option<Pin<Box<Sleep>>>,
+    /// Before this time, a refused caller is logged only at the debug level.
     next_warning: Instant,
 }
 
@@ -77,8 +83,12 @@ pub(crate) struct Connections {
     pub(crate) abort: CancellationToken,
 }
 
-/// A connection after its handshake. The sender ends it.
-type Secured = (IncomingConnection, oneshot::Sender<()>);
+/// A connection after its handshake.
+struct Secured {
+    connection: IncomingConnection,
+    /// A message on this channel closes the connection.
+    evict: oneshot::Sender<()>,
+}
 
 impl Incoming {
     pub(crate) fn new(listener: TcpListener, tls: Option<ServerTls>) -> Self {
@@ -87,7 +97,7 @@ impl Incoming {
             tls,
             connections: Connections::default(),
             handshakes: JoinSet::new(),
-            begun: VecDeque::new(),
+            handshake_order: VecDeque::new(),
             by_identity: OpenConnections::new(*FILES - *FILES / 4),
             pause: None,
             next_warning: Instant::now(),
@@ -112,7 +122,7 @@ impl Incoming {
 
         while let Some(finished) = ready!(self.handshakes.poll_join_next(cx)) {
             match finished {
-                Ok(Ok((connection, evict))) => match &connection.caller().identity {
+                Ok(Ok(Secured { connection, evict })) => match &connection.caller().identity {
                     Some(identity) if !self.by_identity.admit(identity, evict) => {
                         self.log_refusal(&io::Error::other(format!(
                             "{identity} has too many connections"
@@ -140,7 +150,7 @@ impl Incoming {
             tracing::debug!(%error, "a caller was refused");
         } else {
             tracing::warn!(%error, "a caller was refused");
-            self.next_warning = Instant::now() + Duration::from_secs(60);
+            self.next_warning = Instant::now() + WARNING_INTERVAL;
         }
     }
 
@@ -184,11 +194,12 @@ impl Incoming {
 
     fn start_handshake(&mut self, socket: TcpStream, address: SocketAddr, tls: ServerTls) {
         let handshakes_max = HANDSHAKES_MAX.min(*FILES / 8);
-        if self.begun.len() >= handshakes_max {
-            self.begun.retain(|handshake| !handshake.is_finished());
+        if self.handshake_order.len() >= handshakes_max {
+            self.handshake_order
+                .retain(|handshake| !handshake.is_finished());
         }
-        if self.begun.len() >= handshakes_max
-            && let Some(oldest) = self.begun.pop_front()
+        if self.handshake_order.len() >= handshakes_max
+            && let Some(oldest) = self.handshake_order.pop_front()
         {
             oldest.abort();
         }
@@ -196,7 +207,7 @@ impl Incoming {
         let task = self
             .handshakes
             .spawn(handshake(socket, address, tls, self.connections()));
-        self.begun.push_back(task);
+        self.handshake_order.push_back(task);
     }
 }
 
@@ -234,7 +245,7 @@ async fn handshake(
     tls: ServerTls,
     connections: Connections,
 ) -> io::Result<Secured> {
-    // A caller without TLS has no identity that `allow` could check.
+    // With `allow`, callers without TLS are refused, because they have no identity to check.
     let allow_plain_text = tls.allow.is_none() && tls.allow_plain_text.load(Ordering::Relaxed);
     let accepting = tls::accept(socket, tls.credentials, allow_plain_text);
     let accepted = timeout(HANDSHAKE_TIMEOUT, accepting).await??;
@@ -247,7 +258,8 @@ async fn handshake(
         return Err(io::Error::other(format!("{identity} is not allowed")));
     }
 
-    // A server that shuts down drops the sender with its listener, and still answers calls.
+    // Only a message evicts the connection, and a dropped sender does not. A server that shuts down
+    // drops the sender with its listener, and must still answer the calls in flight.
     let (evict, evicted) = oneshot::channel();
     let end = async move {
         tokio::select! {
@@ -262,7 +274,7 @@ async fn handshake(
     if connection.caller().identity.is_none() {
         connection.allow_plain_text = Some(tls.allow_plain_text);
     }
-    Ok((connection, evict))
+    Ok(Secured { connection, evict })
 }
 
 #[cfg(all(test, feature = "_tls"))]

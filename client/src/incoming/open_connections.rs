@@ -12,16 +12,17 @@ type Identity = Arc<str>;
 /// The number of connections that end when the process has no free file.
 const FREED: usize = 32;
 
-/// How long the limit stays lower after that.
+/// How long the limit stays lower after the process had no free file.
 const LOWERED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct OpenConnections {
     max: usize,
-    /// A lower limit, and since when. The process needs more files for other uses than `max`
-    /// leaves.
+    /// A lower limit, and when it was set. It is set when the files run out below `max`, because
+    /// the process then needs more of them for other uses.
     lowered: Option<(usize, Instant)>,
-    /// The connections, the oldest first. A sender ends its connection. Some have ended already.
+    /// The identity of each connection and a sender that closes it, the oldest first. Some of the
+    /// connections have ended already.
     open: Vec<(Identity, oneshot::Sender<()>)>,
 }
 
@@ -39,6 +40,9 @@ impl OpenConnections {
     pub(super) fn admit(&mut self, identity: &Identity, close: oneshot::Sender<()>) -> bool {
         let lowered = self.lowered.filter(|(_, at)| at.elapsed() < LOWERED_FOR);
         let max = lowered.map_or(self.max, |(max, _)| max);
+
+        // Ended connections are removed only at the limit or before the vector would grow, so that
+        // most calls need no scan.
         if self.open.len() >= max.min(self.open.capacity()) {
             self.open.retain(|(_, close)| !close.is_closed());
         }
@@ -49,6 +53,8 @@ impl OpenConnections {
                 .iter()
                 .filter(|(other, _)| other == identity)
                 .count();
+            // The new connection displaces another only if that identity has more connections than
+            // this one will have.
             if !self.end_newest(already_open + 1) {
                 return false;
             }
@@ -89,7 +95,7 @@ impl OpenConnections {
             return false;
         };
 
-        // It fails if the connection has just ended.
+        // Sending fails only if the connection has just ended by itself.
         let _ = self.open.remove(newest).1.send(());
         true
     }

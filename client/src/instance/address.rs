@@ -18,10 +18,12 @@ pub(super) fn advertised(
         None => listener.ip(),
         Some(host) => match host.trim_matches(['[', ']']).parse::<IpAddr>() {
             Ok(ip) => ip,
-            Err(_) => return named(listener, host),
+            Err(_) => return address_from_name(listener, host),
         },
     };
 
+    // Callers cannot connect to 0.0.0.0 or [::]. If the registry is on loopback, the callers are
+    // assumed to run on this machine too.
     let ip = match ip {
         _ if !ip.is_unspecified() => ip,
         IpAddr::V4(_) if is_registry_on_loopback => Ipv4Addr::LOCALHOST.into(),
@@ -47,7 +49,7 @@ pub(super) fn advertised(
 }
 
 /// Returns the address for a host that is a name, or that has its own port.
-fn named(listener: SocketAddr, host: &str) -> Result<String, Error> {
+fn address_from_name(listener: SocketAddr, host: &str) -> Result<String, Error> {
     let authority: Authority = host.parse().map_err(|_| {
         Error::invalid(format!(
             "TRIMTAB_HOST or InstanceBuilder::host is {host:?}; write HOST or HOST:PORT"

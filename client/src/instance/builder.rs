@@ -16,8 +16,8 @@ use crate::instance::lifecycle::Instance;
 use crate::registration::{DRAIN_TIMEOUT, Protocol, RegistrationBuilder};
 use crate::tls;
 
-/// With the drain and the deregistration, an instance stops within the 30 seconds that Kubernetes
-/// gives a Pod.
+/// The default grace period. Together with the drain and the deregistration, it fits into the 30
+/// seconds that Kubernetes gives a Pod to stop.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Settings of an [`Instance`]. Created by [`Client::instance`](crate::Client::instance).
@@ -129,8 +129,10 @@ impl InstanceBuilder {
 
     /// Whether the instance serves TLS, and accepts only callers with a certificate. Default: the
     /// environment variable `TRIMTAB_SERVES_TLS`, which `trimtab run` sets. Without it, an instance
-    /// serves TLS if its client has a certificate. If it has one and does not register itself, one
-    /// of the two must be set, because callers learn of TLS from the registration.
+    /// serves TLS if its client has a certificate.
+    ///
+    /// An instance that has a certificate and does not register itself needs this setting or the
+    /// variable. Callers learn of TLS from the registration, which another program then makes.
     ///
     /// While the replicas allow plain text, a registered instance without [`allow`](Self::allow)
     /// does so too. So a running system can move to TLS in any order.
@@ -179,7 +181,8 @@ impl InstanceBuilder {
     /// [`Instance::serve`] soon, because connections wait until then.
     ///
     /// # Errors
-    /// [`Error::Serve`]: the port cannot be opened. Also those of [`listener`](Self::listener).
+    /// [`Error::Serve`]: the port cannot be opened. Also the errors of
+    /// [`listener`](Self::listener).
     pub async fn bind(self, address: impl ToSocketAddrs + fmt::Debug) -> Result<Instance, Error> {
         match TcpListener::bind(&address).await {
             Ok(listener) => self.listener(listener),
@@ -259,6 +262,7 @@ impl InstanceBuilder {
                 ));
             }
         };
+        // With `allow`, plain text is an error below, because any caller would be accepted.
         if !serves_tls && self.allow.is_none() {
             return Ok(None);
         }

@@ -36,10 +36,10 @@ const LAST_REQUESTS: Duration = Duration::from_secs(1);
 pub struct Instance {
     pub(super) local_addr: SocketAddr,
     pub(super) incoming: Incoming,
-    /// It has no lease yet. `None`: another program registers this process.
+    /// The registration, which has no lease yet. `None`: another program registers this process.
     pub(super) registration: Option<Registration>,
     pub(super) warm_up: Option<BoxFuture<'static, ()>>,
-    /// `None`: SIGTERM and Ctrl-C.
+    /// The future that stops the instance. `None`: SIGTERM and Ctrl-C stop it.
     pub(super) signal: Option<BoxFuture<'static, ()>>,
     pub(super) drain_timeout: Duration,
     pub(super) grace_period: Duration,
@@ -113,7 +113,8 @@ impl Instance {
         };
 
         let connections = self.incoming.connections();
-        // This lets `wait` return whenever no connection is open. It refuses no connection.
+        // `TaskTracker::wait` returns only for a closed tracker. Closing it refuses no connection;
+        // it only lets `wait` return whenever no connection is open.
         connections.open.close();
         let abort_connections = connections.abort.drop_guard();
         let drained = CancellationToken::new();
@@ -125,7 +126,7 @@ impl Instance {
             let last_calls = async {
                 served = server.await.map_err(|error| Error::Serve(error.into()));
                 server_ended.cancel();
-                // A server does not wait for its upgraded connections.
+                // The server has not waited for upgraded connections, such as WebSockets.
                 connections.open.wait().await;
             };
             tokio::select! {
@@ -140,7 +141,8 @@ impl Instance {
             served
         };
 
-        let registered = async {
+        let registering = async {
+            // The instance is also drained if its server ends by itself.
             let stop = server_ended.run_until_cancelled(signal).map(drop);
             let registration = self.registration.as_ref();
             let result =
@@ -150,7 +152,7 @@ impl Instance {
             result
         };
 
-        let (served, registered) = tokio::join!(serving, registered);
+        let (served, registered) = tokio::join!(serving, registering);
 
         if let Some(registration) = self.registration {
             deregister(registration).await;
@@ -197,7 +199,8 @@ async fn run_until_drained(
         }
     }
 
-    // An attempt to register may be under way. It continues, because its lease must be removed.
+    // An attempt to register may be under way, and is still polled during the drain. If it were
+    // dropped, the registry could grant a lease that this process does not know and cannot remove.
     tokio::select! {
         biased;
         () = drain(registration, drain_timeout) => {}

@@ -1,5 +1,6 @@
 //! Sends the keepalives of all leases of a process on one stream.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,8 +26,8 @@ const RECONNECT_FIRST: Duration = Duration::from_millis(50);
 /// Bounds of the longest wait between two rounds over all endpoints. Within them, it is a third of
 /// the shortest TTL. After a longer wait, a new leader or a restored registry would remove live
 /// instances.
-const RECONNECT_MAX_MIN: Duration = Duration::from_secs(1);
-const RECONNECT_MAX_MAX: Duration = Duration::from_secs(5);
+const LONGEST_WAIT_MIN: Duration = Duration::from_secs(1);
+const LONGEST_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The time for a replica to accept a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,16 +58,20 @@ struct KeepaliveStream<'a> {
     leases: &'a Leases,
     /// Whether to use another registry, because the known registry is gone.
     accepts_other: bool,
+    /// Whether a request was sent on this stream.
     has_sent: bool,
+    /// When the first request since the last answer was sent.
     unanswered_since: Option<Instant>,
+    /// How long a request may stay unanswered before the stream counts as broken.
     response_timeout: Duration,
+    /// Whether the replica has sent any response on this stream.
     was_answered: bool,
 }
 
 /// Sends keepalives until `stop`. Opens no stream while there is no lease.
 pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: CancellationToken) {
-    let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_MAX_MIN);
-    let mut other = OtherRegistry::new(replicas.len(), INSTANCES_SEARCH);
+    let mut backoff = Backoff::new(RECONNECT_FIRST, LONGEST_WAIT_MIN);
+    let mut other_registry = OtherRegistry::new(replicas.len(), INSTANCES_SEARCH);
     // The number of consecutive streams without a response.
     let mut unanswered = 0;
 
@@ -76,8 +81,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 leases.changed.notified().await;
             }
 
-            let accepts_other = other.may_use(Instant::now().into_std());
-            if accepts_other && let Some(position) = other.position() {
+            let accepts_other = other_registry.may_use(Instant::now().into_std());
+            if accepts_other && let Some(position) = other_registry.position() {
                 replicas.set_current(position);
             }
             let (connection, channel) = replicas.channel();
@@ -91,16 +96,16 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
             let reason = match ended {
                 Ended::Idle => continue,
                 Ended::OtherRegistry => {
-                    other.found_other(position, Instant::now().into_std());
+                    other_registry.found_other(position, Instant::now().into_std());
                     backoff.reset();
                     "it belongs to another cluster".to_owned()
                 }
                 Ended::Broken(reason) if was_answered => {
-                    other.found_known();
+                    other_registry.found_known();
                     reason
                 }
                 Ended::Broken(reason) => {
-                    other.no_answer(position);
+                    other_registry.no_answer(position);
                     reason
                 }
             };
@@ -120,7 +125,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 set_away(&leases, Some(format!("{replica}: {reason}")));
             }
 
-            // The wait grows after all replicas were tried.
+            // Within a round over the endpoints the wait is short, to find a live replica fast. The
+            // backoff applies between rounds, and after a stream that was answered.
             let wait = if unanswered.is_multiple_of(replicas.len()) {
                 backoff.limit(longest_wait(&leases));
                 backoff.next(&mut rand::rng())
@@ -140,8 +146,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
 fn longest_wait(leases: &Leases) -> Duration {
     let leases = leases.lock();
     let intervals = leases.values().map(|lease| lease.grant().interval);
-    let shortest = intervals.min().unwrap_or(RECONNECT_MAX_MAX);
-    shortest.clamp(RECONNECT_MAX_MIN, RECONNECT_MAX_MAX)
+    let shortest = intervals.min().unwrap_or(LONGEST_WAIT_MAX);
+    shortest.clamp(LONGEST_WAIT_MIN, LONGEST_WAIT_MAX)
 }
 
 /// Sets whether the registry is unavailable, and logs each change.
@@ -180,29 +186,34 @@ impl<'a> KeepaliveStream<'a> {
             response_timeout: RESPONSE_TIMEOUT_MAX,
             was_answered: false,
         };
+
+        // The last keepalives on the former stream may be lost, so all leases are renewed at once.
         for lease in leases.lock().values() {
             lease.grant().next_keepalive = None;
         }
 
-        let ended = stream.open(channel).await;
-        (ended.unwrap_or_else(|ended| ended), stream.was_answered)
+        let Err(ended) = stream.open(channel).await;
+        (ended, stream.was_answered)
     }
 
-    async fn open(&mut self, channel: ReplicaChannel) -> Result<Ended, Ended> {
+    /// Opens the stream and runs it. The error is the reason why it has ended.
+    async fn open(&mut self, channel: ReplicaChannel) -> Result<Infallible, Ended> {
         let (sender, receiver) = mpsc::channel(UNSENT_MAX);
         // Sends the first keepalives with the request that opens the stream.
         self.send_due(&sender)?;
 
         let mut client = RegistrationClient::new(channel);
-        let opened = client.keepalive(ReceiverStream::new(receiver));
-        let opened = self
+        let opening = client.keepalive(ReceiverStream::new(receiver));
+        let responses = self
             .replicas
-            .attempt(OPEN_TIMEOUT, Duration::MAX, opened)
-            .await;
-        let responses = opened.map_err(|status| Ended::Broken(describe(&status)))?;
+            .attempt(OPEN_TIMEOUT, Duration::MAX, opening)
+            .await
+            .map_err(|status| Ended::Broken(describe(&status)))?;
 
-        // The time for a response does not include the handshake.
-        self.unanswered_since = self.unanswered_since.map(|_| Instant::now());
+        // The time for a response starts again, because it must not include the handshake.
+        if self.unanswered_since.is_some() {
+            self.unanswered_since = Some(Instant::now());
+        }
         self.exchange(responses.into_inner(), sender).await
     }
 
@@ -210,7 +221,7 @@ impl<'a> KeepaliveStream<'a> {
         &mut self,
         mut responses: Streaming<wire::KeepaliveResponse>,
         sender: mpsc::Sender<wire::KeepaliveRequest>,
-    ) -> Result<Ended, Ended> {
+    ) -> Result<Infallible, Ended> {
         loop {
             let next = self.send_due(&sender)?;
             let overdue = self
@@ -263,8 +274,10 @@ impl<'a> KeepaliveStream<'a> {
         drop(leases);
         self.response_timeout = shortest.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX);
 
-        // Without a lease, an empty message requests the cluster id.
-        if !due.is_empty() || (!self.has_sent && self.leases.cluster() != 0) {
+        // If all leases are lost, nothing is due. The first request is sent nevertheless, because
+        // its response shows whether the replica belongs to the known cluster.
+        let asks_for_cluster = due.is_empty() && !self.has_sent && self.leases.cluster() != 0;
+        if !due.is_empty() || asks_for_cluster {
             self.has_sent = true;
             self.unanswered_since.get_or_insert(now);
             let request = wire::KeepaliveRequest {
@@ -285,7 +298,8 @@ impl<'a> KeepaliveStream<'a> {
 
     fn on_response(&mut self, response: wire::KeepaliveResponse) -> Result<(), Ended> {
         self.was_answered = true;
-        // A replica without a leader can send notices although it renews no lease.
+        // A replica without a leader can send notices although it renews no lease. So a notice must
+        // not stop the timeout that leads to another replica.
         if !response.unsolicited {
             self.unanswered_since = None;
         }
@@ -296,7 +310,8 @@ impl<'a> KeepaliveStream<'a> {
             if known != 0 && !self.accepts_other {
                 return Err(Ended::OtherRegistry);
             }
-            // A registry that was restored from the known one still has the leases.
+            // The instances must register again in another registry, unless it was restored from
+            // the known one and so still has the leases.
             if known != 0 && known != response.restored_from {
                 self.leases.move_to(cluster);
                 return Ok(());

@@ -29,7 +29,7 @@ pub(crate) struct Leases {
     cluster: AtomicU64,
     /// Whether the replicas accept clients without TLS, although they have TLS.
     pub(crate) allow_plain_text: Arc<AtomicBool>,
-    /// The end of a served certificate that is due for renewal, in seconds since 1970; 0: none.
+    /// The expiry of a served certificate that is due for renewal, in seconds since 1970; 0: none.
     pub(super) served_certificate_ends: AtomicU64,
     /// The newest route of each service, by its name.
     known_routes: Mutex<BTreeMap<String, KnownRoute>>,
@@ -72,8 +72,9 @@ pub(super) struct Grant {
     pub(super) number: u64,
     /// The number of the first lease from this cluster; 0: no lease yet.
     first: u64,
+    /// The time between two keepalives.
     pub(super) interval: Duration,
-    /// `None`: send it at once.
+    /// When the next keepalive is due. `None` means at once.
     pub(super) next_keepalive: Option<Instant>,
 }
 
@@ -141,7 +142,7 @@ impl Leases {
         self.cluster.store(cluster, Ordering::Release);
     }
 
-    /// Sets another cluster. All instances register again there.
+    /// Changes to another cluster. All leases count as lost, so the instances register again there.
     pub(super) fn move_to(&self, cluster: u64) {
         tracing::warn!(
             known = format!("{:016x}", self.cluster()),
@@ -212,16 +213,19 @@ impl Leases {
         let mut known_routes = self.known_routes();
         let service = route.service.clone();
 
-        // In a cluster that started empty, a dark instance may have registered first. The report
-        // that corrects this must not be lost.
+        // In a cluster that started empty, a dark instance may have registered first, and so have
+        // got all calls. A report of the known route corrects that. So such a first route must not
+        // replace a route of an unrelated cluster that has not been reported yet.
         let awaits_report = known_routes.get(&service).is_some_and(|known| {
-            ![route.cluster_id, restored_from].contains(&known.route.cluster_id)
-                && known.reported_to != route.cluster_id
+            let source = known.route.cluster_id;
+            let is_unrelated = source != route.cluster_id && source != restored_from;
+            is_unrelated && known.reported_to != route.cluster_id
         });
         if awaits_report && route.first_registration.is_some() {
             return;
         }
 
+        // The received route is outdated if the backup was made before the known route.
         let is_outdated = known_routes.get(&service).is_some_and(|known| {
             known.route.cluster_id == restored_from
                 && known.route.revision > route.revision
@@ -238,6 +242,7 @@ impl Leases {
         }
         drop(known_routes);
 
+        // An instance that loses its lease registers again, and that request has the known route.
         for lease in self.lock().values() {
             if lease.key.service == service {
                 let number = lease.grant().number;
@@ -304,8 +309,8 @@ impl Lease {
         };
     }
 
-    /// Call it when the registry does not have the lease with this number. It has no effect on a
-    /// newer lease.
+    /// Records that the registry does not have the lease with this number, so that the instance
+    /// registers again. Does nothing if the instance has a newer lease already.
     pub(super) fn lose(&self, number: u64) {
         let mut grant = self.grant();
         if number != 0 && grant.number == number {

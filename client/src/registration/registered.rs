@@ -38,11 +38,11 @@ const REASON_LENGTH_MAX: usize = 512;
 pub(crate) struct RegisteredInstance {
     pub(crate) client: Arc<ClientInner>,
     pub(crate) lease: Arc<Lease>,
-    /// Contains the desired status.
+    /// The request for the next registration. It contains the desired status.
     request: Mutex<wire::RegisterRequest>,
     /// Why the desired status is not READY. May be empty.
     reason: Mutex<String>,
-    /// Locked during a registration.
+    /// Locked during a registration, so that `stop_registering` can wait for its end.
     registering: AsyncMutex<()>,
     /// The sequence number of the last status change.
     status_sequence: AtomicU32,
@@ -76,7 +76,7 @@ impl RegisteredInstance {
     /// be removed.
     pub(crate) async fn stop_registering(&self) {
         self.set_desired_status(InstanceStatus::Draining, "it is shutting down");
-        // An attempt to register takes at most this long.
+        // The lock is free when the current registration has ended, within this time.
         let _ = timeout(DEFAULT_DEADLINE, self.registering.lock()).await;
     }
 
@@ -229,7 +229,7 @@ impl RegisteredInstance {
     async fn replace_lost_leases(&self) {
         let service = &self.lease.key.service;
         let instance = &self.lease.key.instance_id;
-        let mut registered = Some(Instant::now());
+        let mut last_registration = Some(Instant::now());
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
 
         loop {
@@ -239,7 +239,7 @@ impl RegisteredInstance {
             }
             tracing::warn!(%service, %instance, "the lease was lost, registering again");
 
-            let registered_at = registered.take();
+            let registered_at = last_registration.take();
             if registered_at.is_some_and(|at| at.elapsed() >= STABLE_AFTER) {
                 backoff.reset();
             }
@@ -247,9 +247,10 @@ impl RegisteredInstance {
             sleep(wait).await;
 
             match self.register_within(NO_LIMIT).await {
-                Ok(()) => registered = Some(Instant::now()),
+                Ok(()) => last_registration = Some(Instant::now()),
                 Err(Error::Closed) => return,
-                // The instance has missed the teardown of its group. No other refusal stops it.
+                // The group is being torn down, and the instance has missed the request to shut
+                // down. After any other refusal, it keeps trying to register.
                 Err(Error::Refused(reason))
                     if reason.details.reason == Some(Reason::GroupRetiring) =>
                 {
@@ -259,6 +260,7 @@ impl RegisteredInstance {
                 }
                 Err(error) => {
                     tracing::error!(%service, %instance, %error, "not registered, trying again");
+                    // This notification starts the next round of this loop.
                     self.lease.lost.notify_one();
                 }
             }

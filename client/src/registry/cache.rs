@@ -132,8 +132,9 @@ impl Cache {
     /// The files with views of a service, from all registries.
     fn files(&self, service: &str) -> impl Iterator<Item = DirEntry> {
         let prefix = format!("{service}@");
-        let files = fs::read_dir(&self.directory).into_iter().flatten();
-        files.flatten().filter(move |file| {
+        // A directory that is missing or cannot be read counts as an empty cache.
+        let entries = fs::read_dir(&self.directory).into_iter().flatten();
+        entries.filter_map(Result::ok).filter(move |file| {
             let name = file.file_name().to_string_lossy().into_owned();
             name.starts_with(&prefix) && name.ends_with(".view")
         })
@@ -143,23 +144,26 @@ impl Cache {
     fn read(&self, service: &str) -> Option<(ViewState, Duration)> {
         let mut newest: Option<(ViewState, SystemTime)> = None;
         for file in self.files(service) {
-            let written = file
+            let modified = file
                 .metadata()
                 .and_then(|metadata| metadata.modified())
                 .unwrap_or(SystemTime::UNIX_EPOCH);
-            if newest.as_ref().is_some_and(|(_, newest)| *newest > written) {
+            if newest
+                .as_ref()
+                .is_some_and(|(_, newest)| *newest > modified)
+            {
                 continue;
             }
             match self.read_file(&file.path(), service) {
-                Ok(state) => newest = Some((state, written)),
+                Ok(state) => newest = Some((state, modified)),
                 Err(error) => {
                     tracing::warn!(file = %file.path().display(), %error, "cached view not used");
                 }
             }
         }
 
-        let (state, written) = newest?;
-        Some((state, written.elapsed().unwrap_or_default()))
+        let (state, modified) = newest?;
+        Some((state, modified.elapsed().unwrap_or_default()))
     }
 
     fn read_file(&self, path: &Path, service: &str) -> Result<ViewState, Error> {
@@ -229,8 +233,9 @@ impl Cache {
     /// Removes the views of clusters that had these endpoints before the cluster of `current`.
     fn remove_replaced(&self, service: &str, current: &Path) {
         for path in self.files(service).map(|file| file.path()) {
+            // `read_file` fails for the views of registries at other endpoints, so those are kept.
             if path != current && self.read_file(&path, service).is_ok() {
-                // Another process may have removed it.
+                // An error is ignored, because another process may have removed the file first.
                 let _ = fs::remove_file(path);
             }
         }

@@ -22,7 +22,7 @@ pub(super) struct Connector {
     pub(super) authority: Authority,
     /// `None`: connections have no TLS.
     credentials: Option<Credentials>,
-    /// For the connection to one address, including the TLS handshake.
+    /// The time limit for the connection to one address, including the TLS handshake.
     timeout: Arc<ConnectTimeout>,
     /// The result of the last lookup that succeeded. A failover must also work while DNS is down.
     known: Mutex<Vec<SocketAddr>>,
@@ -66,18 +66,17 @@ impl Connector {
     }
 
     async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        let known = || self.known.lock();
-        let before = known().clone();
+        let last_known = self.known.lock().clone();
         let lookup = lookup_host(self.authority.as_str());
-        let found: Vec<SocketAddr> = if before.is_empty() {
+        let found: Vec<SocketAddr> = if last_known.is_empty() {
             lookup.await?.collect()
         } else if let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await {
             found.collect()
         } else {
-            before
+            last_known
         };
 
-        known().clone_from(&found);
+        self.known.lock().clone_from(&found);
         Ok(found)
     }
 

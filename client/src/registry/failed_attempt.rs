@@ -18,11 +18,11 @@ const PUSHBACK_MAX: Duration = Duration::from_secs(2);
 /// Whether a request may be sent again when its response was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// Yes: the request only reads.
+    /// The request only reads, so it may be sent again.
     ReadOnly,
-    /// Yes: the request is a change, and a second change has no further effect.
+    /// The request is a change that may be sent again, because a repetition has no further effect.
     Idempotent,
-    /// No, unless the request certainly reached no replica.
+    /// The request may be sent again only if it certainly reached no replica.
     OnlyIfNotSent,
 }
 
@@ -41,7 +41,8 @@ pub(crate) enum Disposition {
 }
 
 pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
-    // A replica that is slow to accept may answer later, unlike a closed port.
+    // A timeout while connecting does not count as refused. A request gives up early when all
+    // replicas refuse, but a replica that is slow to accept may answer later.
     if has_cause(status, is_connect_timeout) {
         return Disposition::NextReplica;
     }
@@ -57,10 +58,15 @@ pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
         return Disposition::Overloaded(wait);
     }
 
-    let lost = status.source().is_some()
+    // Only an error of the transport has a source. Other errors are the answer of the replica,
+    // except for the two codes that leave open what it has done.
+    let is_response_lost = status.source().is_some()
         || matches!(status.code(), Code::DeadlineExceeded | Code::Unknown);
+    if !is_response_lost {
+        return Disposition::Final;
+    }
+
     match retry {
-        _ if !lost => Disposition::Final,
         Retry::ReadOnly | Retry::Idempotent => Disposition::NextReplica,
         Retry::OnlyIfNotSent => Disposition::Unknown,
     }

@@ -49,8 +49,8 @@ impl LastReports {
             let is_last = stop.run_until_cancelled(ended).await.is_none();
 
             let reports = Arc::clone(&this);
-            // A runtime that shuts down waits for this function, or does not start it. So the
-            // counts are taken within it.
+            // A runtime that shuts down either waits for this closure or never starts it. The
+            // counts are taken inside, so that in the second case `drop` still finds them.
             let send = move || reports.send(&reports.subscriptions.take_loads(is_last));
             if spawn_blocking(send).await.is_err() || is_last {
                 return;
@@ -76,12 +76,13 @@ impl LastReports {
                 let retry = Retry::OnlyIfNotSent;
                 replicas.call("Watch", retry, TIMEOUT, attempt).await
             });
-            // A lookup of a name may still run.
+            // To drop the runtime would wait for a lookup of a name that may still run.
             runtime.shutdown_background();
             sent.map_err(|error| error.to_string())
         };
 
-        // A thread of a runtime cannot start another runtime.
+        // The report gets its own thread, because this one may belong to a runtime, and then cannot
+        // start another.
         let sent = thread::scope(
             |scope| match thread::Builder::new().spawn_scoped(scope, send) {
                 Ok(thread) => thread.join().unwrap_or_else(|_| Err("panic".to_owned())),

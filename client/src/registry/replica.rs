@@ -31,9 +31,15 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Replica {
     settings: Endpoint,
     connector: Arc<Connector>,
-    /// The channel for new requests, with its generation. The generation increases with each new
-    /// channel.
-    current: Mutex<(usize, ReplicaChannel)>,
+    current: Mutex<CurrentChannel>,
+}
+
+/// The channel for new requests.
+#[derive(Debug)]
+struct CurrentChannel {
+    /// Increases with each new channel.
+    generation: usize,
+    channel: ReplicaChannel,
 }
 
 impl Replica {
@@ -62,7 +68,7 @@ impl Replica {
         Ok(Self::new(settings, connector))
     }
 
-    /// The same endpoint, without a connection. `None`: without TLS.
+    /// The same endpoint, without a connection. It uses TLS if there are `credentials`.
     pub(super) fn with_credentials(
         &self,
         credentials: Option<&Credentials>,
@@ -75,10 +81,15 @@ impl Replica {
 
     fn new(settings: Endpoint, connector: Connector) -> Self {
         let connector = Arc::new(connector);
-        // The start is random, so that processes spread over the addresses of a name.
+        // The generation selects the first address to try. It starts at a random value, so that
+        // processes spread over the addresses of a name.
         let generation = usize::from(rand::random::<u16>());
+        let channel = lazy_channel(&settings, &connector, generation);
         Self {
-            current: Mutex::new((generation, lazy_channel(&settings, &connector, generation))),
+            current: Mutex::new(CurrentChannel {
+                generation,
+                channel,
+            }),
             settings,
             connector,
         }
@@ -100,7 +111,8 @@ impl Replica {
 
     /// The channel for new requests, with its generation.
     pub(super) fn channel(&self) -> (usize, ReplicaChannel) {
-        self.current().clone()
+        let current = self.current();
+        (current.generation, current.channel.clone())
     }
 
     /// Replaces the channel of `generation`, so that the next request opens a new connection. The
@@ -108,15 +120,18 @@ impl Replica {
     /// replaced before.
     pub(super) fn replace_channel(&self, generation: usize) -> bool {
         let mut current = self.current();
-        let is_current = current.0 == generation;
+        let is_current = current.generation == generation;
         if is_current {
             let next = generation.wrapping_add(1);
-            *current = (next, lazy_channel(&self.settings, &self.connector, next));
+            *current = CurrentChannel {
+                generation: next,
+                channel: lazy_channel(&self.settings, &self.connector, next),
+            };
         }
         is_current
     }
 
-    fn current(&self) -> MutexGuard<'_, (usize, ReplicaChannel)> {
+    fn current(&self) -> MutexGuard<'_, CurrentChannel> {
         self.current.lock()
     }
 }

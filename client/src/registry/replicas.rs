@@ -36,6 +36,9 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum number of endpoints.
 const ENDPOINTS_MAX: usize = 64;
 
+/// The number of replicas that a registry is assumed to have, even if it has fewer endpoints.
+const REPLICAS_ASSUMED_MIN: usize = 3;
+
 /// The pause between two rounds over all replicas. It grows, so that waiting clients do not
 /// overload a registry that is starting.
 const ROUND_PAUSE_FIRST: Duration = Duration::from_millis(100);
@@ -75,6 +78,7 @@ pub struct Replicas {
 #[derive(Debug)]
 struct Inner {
     replicas: Box<[Replica]>,
+    /// The position of the endpoint that gets the next request.
     current: AtomicUsize,
     connect_timeout: Arc<ConnectTimeout>,
     /// The positions of the endpoints that timed out since the last response of any replica.
@@ -84,15 +88,16 @@ struct Inner {
     is_away: AtomicBool,
     /// `None`: connections have no TLS.
     credentials: Option<Credentials>,
-    /// Since when no replica has answered.
+    /// The time of the first failover since a replica last answered.
     away_since: Mutex<Option<Instant>>,
 }
 
 /// Identifies a connection to a replica, for [`Replicas::fail_over`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionId {
-    /// The position of its endpoint.
+    /// The position of the endpoint in the list of replicas.
     pub(crate) position: usize,
+    /// Tells the successive connections to that endpoint apart.
     generation: usize,
 }
 
@@ -105,6 +110,7 @@ struct Request {
     errors: Vec<Option<AttemptError>>,
     /// Whether a replica and this process did not accept each other's certificates.
     is_unauthenticated: bool,
+    /// Whether a replica may have made the change, although its response was lost.
     may_be_processed: bool,
 }
 
@@ -307,6 +313,9 @@ impl Replicas {
                 let (connection, channel) = self.channel();
                 let position = connection.position;
                 let remaining = request.remaining();
+
+                // A change is not sent to the same replica again with less than
+                // `CHANGE_ATTEMPT_MIN` left, because a timeout would make its outcome unknown.
                 let is_repeated = request.errors[position].is_some();
                 let is_late = retry == Retry::Idempotent && remaining < CHANGE_ATTEMPT_MIN;
                 if remaining.is_zero() || (is_repeated && is_late) {
@@ -356,12 +365,13 @@ impl Replicas {
                     }
                 }
 
-                // Keep the earlier error, because it is more useful than a timeout.
+                // A timeout does not replace an earlier error of this replica, which says more.
                 if !is_repeated || status.code() != Code::DeadlineExceeded {
                     request.errors[position] = Some(attempt_error(endpoint, &status));
                 }
                 match disposition {
-                    // The connection is good, and new handshakes would add to the load.
+                    // The connection to an overloaded replica is kept, because a new handshake
+                    // would add to its load.
                     Disposition::Overloaded(_) => self.advance(position),
                     _ => self.fail_over(connection),
                 }
@@ -387,9 +397,10 @@ impl Replicas {
     ) -> bool {
         let was_away = self.inner.is_away.load(Ordering::Relaxed);
         let is_late = request.started.elapsed() >= REFUSED_TIMEOUT.min(request.deadline);
-        // A replica that is down may come back, but a refused certificate stays refused.
-        let waits = self.on_retry.is_some() && !request.is_unauthenticated;
-        let gives_up = all_refused && !waits && (was_away || is_late);
+        // A persistent request waits for replicas that are down, because they may come back. It
+        // does not wait after a refused certificate, which would be refused again.
+        let keeps_trying = self.on_retry.is_some() && !request.is_unauthenticated;
+        let gives_up = all_refused && !keeps_trying && (was_away || is_late);
 
         if is_late
             && !gives_up
@@ -399,7 +410,8 @@ impl Replicas {
         }
         self.inner.is_away.store(gives_up, Ordering::Relaxed);
 
-        // It pauses before a repeated error too, because the caller may try again at once.
+        // A request that gives up after one round pauses too. Otherwise a caller that tries again
+        // at once would connect in a busy loop.
         if !gives_up || was_away {
             let pause = pauses.next(&mut rand::rng());
             sleep(pause.min(request.remaining())).await;
@@ -407,9 +419,11 @@ impl Replicas {
         gives_up
     }
 
-    /// Waits for the response of the current replica, which may need a connection first. The time
-    /// limit is `base`, so the first round passes silent replicas fast. For a replica that timed
-    /// out before it is longer, but at most `max`.
+    /// Waits for the response of the current replica, which may need a connection first.
+    ///
+    /// The time limit is `base`, so that the first round passes silent replicas fast. A replica
+    /// that has timed out before may only be slow to connect, so it gets at least the time limit
+    /// for connecting. No limit is longer than `max`.
     pub(crate) async fn attempt<T>(
         &self,
         base: Duration,
@@ -417,23 +431,21 @@ impl Replicas {
         response: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let connect_timeout = &self.inner.connect_timeout;
-        let to_connect = connect_timeout.get();
+        let connect_limit = connect_timeout.get();
         let position = self.current();
         let timed_out = &self.inner.timed_out;
         let limit = if timed_out.lock().contains(&position) {
-            base.max(to_connect).min(max)
+            base.max(connect_limit).min(max)
         } else {
             base.min(max)
         };
 
-        let late = |_| {
-            Err(Status::deadline_exceeded(format!(
+        let response = match tokio::time::timeout(limit, response).await {
+            Ok(response) => response,
+            Err(_) => Err(Status::deadline_exceeded(format!(
                 "no response within {limit:.1?}"
-            )))
+            ))),
         };
-        let response = tokio::time::timeout(limit, response)
-            .await
-            .unwrap_or_else(late);
 
         match &response {
             Ok(_) => {
@@ -441,7 +453,7 @@ impl Replicas {
                 timed_out.lock().clear();
             }
             Err(status) if has_timed_out(status) => {
-                connect_timeout.record(to_connect);
+                connect_timeout.record(connect_limit);
                 timed_out.lock().insert(position);
             }
             Err(_) => {}
@@ -467,7 +479,8 @@ impl Replicas {
     pub fn fail_over(&self, from: ConnectionId) {
         let since = *self.away_since().get_or_insert_with(Instant::now);
         if since.elapsed() >= FORGET_REVOKED_AFTER {
-            // A replica with a stolen key may have said that all others are revoked.
+            // A replica with a stolen key may have said that all others are revoked. Unless the
+            // list is dropped, this process could never reach an honest replica again.
             self.set_revoked(&wire::RevokedIdentities::default());
         }
 
@@ -480,6 +493,7 @@ impl Replicas {
     /// Makes the endpoint after `from` the current one, if `from` still is the current one.
     fn advance(&self, from: usize) {
         let next = (from + 1) % self.len();
+        // The exchange fails if another request has moved on already, and its choice then stays.
         let _ =
             self.inner
                 .current
@@ -504,13 +518,15 @@ impl Replicas {
     /// The number of attempts after which all replicas count as tried. One endpoint can lead to
     /// several replicas.
     pub(crate) fn attempts_for_all(&self) -> usize {
-        self.len().max(3)
+        self.len().max(REPLICAS_ASSUMED_MIN)
     }
 
     fn current(&self) -> usize {
         self.inner.current.load(Ordering::Relaxed) % self.len()
     }
 
+    /// The error of a request that gives up. That a change may have been made matters most to the
+    /// caller, so this case comes first.
     fn unavailable(&self, request: &Request) -> Error {
         let errors = AttemptErrors(request.errors.iter().flatten().cloned().collect());
         if request.may_be_processed {

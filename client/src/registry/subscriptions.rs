@@ -21,8 +21,8 @@ pub(crate) struct SharedSubscriptions {
     pub(crate) changed: Notify,
     /// Notified when the watch of a service ends.
     pub(crate) ended: Notify,
-    /// Set while TLS prevents a connection to the registry. It is sent again after each failed
-    /// attempt.
+    /// The errors of the replicas, while TLS prevents a connection to the registry. They are sent
+    /// again after each failed attempt, which wakes `until_untrusted`.
     untrusted: watch::Sender<Option<AttemptErrors>>,
 }
 
@@ -169,7 +169,7 @@ impl Subscription {
         &self.loads
     }
 
-    /// Call it when this balancer uses the view for all further calls.
+    /// Reports that this balancer uses the view for all further calls, so that it can be acked.
     pub(crate) fn view_applied(&self, revision: u64, source: Source) {
         let subscriptions = &mut self.shared.lock().subscriptions;
         subscriptions.view_applied(&self.service, self.user, revision, source);

@@ -31,8 +31,8 @@ const RESPONSES_AT_ONCE: usize = 4_096;
 /// The time for a replica to read the last requests of a stream.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When it is dropped, it reads the responses until the replica ends the stream. To drop them at
-/// once would reset the stream, and a load report on its way would be lost.
+/// Holds the responses of a stream. When it is dropped, a task reads them until the replica ends
+/// the stream. To drop them at once would reset the stream, and lose a load report on its way.
 struct GracefulClose(Option<Streaming<wire::WatchResponse>>);
 
 impl Drop for GracefulClose {
@@ -87,6 +87,8 @@ fn send_queued(
     }
 }
 
+/// Sends requests and applies responses until the stream ends. `Ok` and `Err` both carry the reason
+/// for the end; `Err` exists so that `?` can pass on the reasons of `protocol`.
 async fn exchange(
     protocol: &mut WatchProtocol,
     subscriptions: &Arc<SharedSubscriptions>,
@@ -96,7 +98,7 @@ async fn exchange(
 ) -> Result<DisconnectReason, DisconnectReason> {
     let broken = |reason: &str| DisconnectReason::Broken(reason.to_owned());
     let opened = Instant::now();
-    // The welcome sets the interval.
+    // This interval is a placeholder until the welcome of the replica sets the real one.
     let mut reports = reports_every(OPEN_TIMEOUT);
     let mut responses = responses.ready_chunks(RESPONSES_AT_ONCE);
     let mut read_at = None;
@@ -107,14 +109,14 @@ async fn exchange(
             () = sleep_until(opened + due.unwrap_or_default()), if due.is_some() => {
                 subscriptions.read(|watched| protocol.on_timeout(watched, opened.elapsed()))?;
             }
-            arrived = next_responses(&mut responses, read_at) => {
-                let Some(arrived) = arrived else {
+            batch = next_responses(&mut responses, read_at) => {
+                let Some(batch) = batch else {
                     return Ok(broken("the replica ended the stream"));
                 };
 
                 let began = std::time::Instant::now();
-                let error = arrived.iter().find_map(|message| message.as_ref().err().map(describe));
-                for response in merge_deltas(arrived.into_iter().map_while(Result::ok).collect()) {
+                let error = batch.iter().find_map(|message| message.as_ref().err().map(describe));
+                for response in merge_deltas(batch.into_iter().map_while(Result::ok).collect()) {
                     if let Some(Response::Revoked(revoked)) = &response.kind
                         && protocol.is_established()
                     {
@@ -136,7 +138,7 @@ async fn exchange(
             }
             _ = reports.tick(), if protocol.is_established() => {
                 subscriptions.read(|watched| protocol.report_load(watched, std::time::Instant::now()));
-                // The queue is lost if the stream ends.
+                // The report is sent at once, because queued requests are lost if the stream ends.
                 send_queued(protocol, subscriptions, &sender);
             }
             // Waits for the transport only while there is nothing to read.
@@ -152,7 +154,7 @@ async fn exchange(
     }
 }
 
-/// The responses that have arrived, not before `read_at`.
+/// Waits until `read_at`, and then for the next batch of responses.
 async fn next_responses<S: Stream + Unpin>(
     responses: &mut S,
     read_at: Option<Instant>,

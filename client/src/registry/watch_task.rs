@@ -53,7 +53,8 @@ pub(crate) async fn run(
 
             let ended = tokio::select! {
                 ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel) => ended,
-                // Only the first message of a stream names the release of the caller.
+                // Only the first message of a stream names the release of the caller. So a change
+                // of the release needs a new stream.
                 Ok(()) = caller.changed() => continue,
             };
 
@@ -82,7 +83,8 @@ pub(crate) async fn run(
 impl FailedConnections {
     /// Records the end of a stream. `error` is set if it could not be opened.
     fn record(&mut self, endpoint: &str, error: Option<&Status>) {
-        // Only errors of the transport have a source.
+        // Only errors of the transport have a source. Any other end shows that a replica was
+        // reached, so the count starts again.
         let Some(status) = error.filter(|status| status.source().is_some()) else {
             *self = Self::default();
             return;

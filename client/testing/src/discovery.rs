@@ -29,6 +29,7 @@ pub(crate) struct FakeDiscovery(pub(crate) Arc<Shared>);
 struct Session {
     shared: Arc<Shared>,
     sender: mpsc::Sender<Result<wire::WatchResponse, Status>>,
+    /// The number of the stream. `None` until the client has sent its hello.
     stream: Option<u64>,
     /// The last revision that was sent, by service.
     sent: BTreeMap<String, u64>,
@@ -93,12 +94,12 @@ impl Discovery for FakeDiscovery {
 
 impl Session {
     /// Runs until either side closes the stream.
-    async fn run(mut self, mut asks: Streaming<wire::WatchRequest>) {
+    async fn run(mut self, mut requests: Streaming<wire::WatchRequest>) {
         let mut published = self.shared.published.subscribe();
         loop {
             let goes_on = tokio::select! {
                 () = self.sender.closed() => false,
-                ask = asks.message() => match ask {
+                ask = requests.message() => match ask {
                     Ok(Some(wire::WatchRequest { kind: Some(ask) })) => self.on_request(ask).await,
                     Ok(Some(_)) => true,
                     Ok(None) | Err(_) => false,

@@ -18,6 +18,9 @@ use trimtab_client::Error;
 /// The TTL of instances that set none.
 const TTL: Duration = Duration::from_secs(15);
 
+/// The capacity of instances that set none.
+const DEFAULT_CAPACITY: u32 = 100;
+
 /// The interval of load reports. It is short, so that tests need not wait.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -40,13 +43,19 @@ pub(crate) struct State {
     pub(crate) cluster: u64,
     revision: u64,
     services: BTreeMap<String, FakeService>,
+    /// The callers, by the number of their watch stream.
     callers: BTreeMap<u64, Caller>,
+    /// The number of watch streams so far.
     streams: u64,
+    /// The leases, by service and instance id.
     leases: BTreeMap<(String, String), Lease>,
+    /// The reported load, by service and group.
     loads: BTreeMap<(String, String), ReportedLoad>,
+    /// The number of reported errors, by service and instance id.
     instance_errors: BTreeMap<(String, String), u64>,
-    /// Instances that are asked to shut down.
+    /// The service and id of each instance that is asked to shut down.
     retiring: BTreeSet<(String, String)>,
+    /// If it is set, registrations are refused with this reason.
     pub(crate) refusal: Option<String>,
     refused_registrations: u64,
     pub(crate) keepalive_interval: Option<Duration>,
@@ -236,6 +245,7 @@ impl State {
     }
 }
 
+/// The status with which an instance is registered. Any status but STARTING counts as READY.
 fn declared(status: InstanceStatus) -> InstanceStatus {
     match status {
         InstanceStatus::Starting => InstanceStatus::Starting,
@@ -271,7 +281,7 @@ impl State {
             address: requested.address,
             zone: requested.zone,
             capacity: if requested.capacity == 0 {
-                100
+                DEFAULT_CAPACITY
             } else {
                 requested.capacity
             },
@@ -380,6 +390,7 @@ impl State {
         self.retiring.insert((service.to_owned(), id.to_owned()));
     }
 
+    /// The service and id of the instance that has this lease.
     fn holder(&self, lease: Option<&wire::LeaseRef>) -> Result<(String, String), Status> {
         let lease = lease.ok_or_else(|| Status::invalid_argument("lease must be given"))?;
         let key = (lease.service.clone(), lease.instance_id.clone());

@@ -74,7 +74,8 @@ pub(crate) async fn follow(
 
             if inventory.problem().is_none() {
                 nodes.send_if_modified(|nodes| {
-                    std::mem::replace(nodes, inventory.nodes()) != *nodes
+                    let previous = std::mem::replace(nodes, inventory.nodes());
+                    previous != *nodes
                 });
                 warnings.send_replace(warnings_of(&inventory));
             }
@@ -122,7 +123,8 @@ async fn list_services(client: Client, namespace: String, updates: Updates) {
     }
 }
 
-/// Starts a new watcher after each failure. The old one would resume, but would not report that.
+/// Watches the Pods of a namespace. It starts a new watcher after each failure. The old watcher
+/// would resume without a new list, so nothing would show that the Pods are known again.
 async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
     let mut pause = RETRY_PAUSE_MIN;
     let mut logged = String::new();

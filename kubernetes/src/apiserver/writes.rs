@@ -70,7 +70,8 @@ pub(crate) async fn write_each(client: Client, mut wanted: watch::Receiver<Wante
     }
 }
 
-/// `last_pause` is `None` for the first attempt. Only its failure is logged.
+/// Tries a write once. `last_pause` is `None` for the first attempt. Only the failure of that
+/// attempt is logged, so that retries do not fill the log.
 async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> (Write, Progress) {
     let result = match &write {
         Write::OpenGate(pod) => open_gate(client, pod).await,
@@ -78,6 +79,7 @@ async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> 
     };
     let error = match result {
         Ok(()) => return (write, Progress::Done { at: Instant::now() }),
+        // The Pod or its namespace is gone, so a retry cannot succeed.
         Err(kube::Error::Api(status)) if status.is_not_found() => {
             return (write, Progress::Done { at: Instant::now() });
         }

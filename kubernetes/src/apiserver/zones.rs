@@ -35,8 +35,8 @@ struct Entry {
     read_at: Option<Instant>,
 }
 
-/// Publishes the zones of the `wanted` Nodes. An empty zone: the Node has none, or could never be
-/// read.
+/// Publishes the zones of the `wanted` Nodes. A zone is empty if the Node has none, or if the Node
+/// could never be read.
 pub(super) async fn follow(
     client: Client,
     mut wanted: watch::Receiver<BTreeSet<String>>,
@@ -73,6 +73,7 @@ impl Zones {
         for node in nodes {
             let entry = self.nodes.entry(node.clone()).or_default();
             if entry.read_at <= Some(now) {
+                // The read counts as failed until it succeeds below.
                 entry.read_at = Some(now + REPEAT_AFTER_FAILURE);
                 reads.push(read_zone(self.api.clone(), node));
             }

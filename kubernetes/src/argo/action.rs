@@ -7,9 +7,11 @@ use trimtab_admin::rollout::Plan;
 #[derive(Debug, PartialEq)]
 pub(super) enum Action {
     Start(Box<Plan>),
-    /// Gives the canary all calls. Here and in the next two, the number is the id of the rollout.
+    /// Gives all calls to the canary of the rollout with this id.
     Promote(u64),
+    /// Pauses the rollout with this id.
     Pause(u64),
+    /// Aborts the rollout with this id.
     RollBack(u64),
     SwitchToStable,
     TearDownStable,

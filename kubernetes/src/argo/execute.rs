@@ -4,7 +4,7 @@ use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown};
-use trimtab_admin::rollout::{Start, Steering};
+use trimtab_admin::rollout::{Plan, Start, Steering};
 use trimtab_client::Error;
 use trimtab_proto::v1::{GroupRef, RolloutAction};
 
@@ -16,8 +16,8 @@ use crate::argo::releases::Releases;
 use crate::argo::service_state::ServiceState;
 
 impl Controller {
-    /// Returns `false` if the Rollout or the service has changed since it was read. Nothing is done
-    /// then.
+    /// Carries out an action. Returns `false` if the Rollout or the service has changed since it
+    /// was read. Nothing is done then, because the action may no longer be the right one.
     pub(super) async fn act(
         &self,
         argo: &ArgoRollout,
@@ -25,89 +25,28 @@ impl Controller {
         state: &ServiceState,
         action: &Action,
     ) -> Result<bool, String> {
-        // A watch that has failed keeps its last objects.
-        let current = self
-            .api(&releases.origin.namespace)
-            .get_opt(&argo.name_any())
-            .await
-            .map_err(|error| describe(&error))?;
-        if current.and_then(|current| current.resource_version()) != argo.resource_version() {
+        if !self.is_up_to_date(argo, releases).await? {
             return Ok(false);
         }
         tracing::debug!(service = %releases.service, "trying to {action}");
 
-        let service = releases.service.clone();
-        let stable = releases.stable.group.clone();
-        let expected_route_revision = Some(state.status.route_revision);
-        let options = |reason: &str, force| ChangeOptions {
-            actor: "Argo Rollouts".to_owned(),
-            reason: reason.to_owned(),
-            force,
-            retry: true,
-            ..ChangeOptions::default()
-        };
-        let steer = |id: u64, action, reason| {
-            let steering = Steering {
-                expected_id: Some(id),
-                ..Steering::new(&releases.service, action)
-            };
-            let options = options(reason, true);
-            async move {
-                self.admin
-                    .steer_rollout(&steering, &options)
-                    .await
-                    .map(drop)
-            }
-        };
-
         let result = match action {
-            Action::Start(plan) => {
-                let canaries = vec![GroupRef {
-                    service,
-                    group: releases.new.group.clone(),
-                }];
-                let start = Start {
-                    canaries,
-                    plan: (**plan).clone(),
-                    replace: false,
-                };
-
-                let mut options = options(releases.pause.as_deref().unwrap_or_default(), false);
-                // Two processes can both be active for a moment. With one id they start one
-                // rollout.
-                let hash = trimtab_proto::checksum(options.reason.as_bytes());
-                options.request_id = Some(format!("argo-{hash:x}"));
-                self.admin.start_rollout(&start, &options).await.map(drop)
+            Action::Start(plan) => self.start_rollout(releases, plan).await,
+            Action::Promote(id) => {
+                self.steer(releases, *id, RolloutAction::PromoteAll, "promoted in Argo")
+                    .await
             }
-            Action::Promote(id) => steer(*id, RolloutAction::PromoteAll, "promoted in Argo").await,
-            Action::Pause(id) => steer(*id, RolloutAction::Pause, "spec.paused is set").await,
+            Action::Pause(id) => {
+                self.steer(releases, *id, RolloutAction::Pause, "spec.paused is set")
+                    .await
+            }
             Action::RollBack(id) => {
-                steer(*id, RolloutAction::Abort, "Argo has aborted or replaced it").await
-            }
-            Action::SwitchToStable => {
-                let shift = ServiceShift {
-                    expected_route_revision,
-                    ..ServiceShift::new(service, ShiftTarget::SwitchTo(stable))
-                };
-                self.admin
-                    .shift(&[shift], &options("the stable release of Argo", true))
+                let reason = "Argo has aborted or replaced it";
+                self.steer(releases, *id, RolloutAction::Abort, reason)
                     .await
-                    .map(drop)
             }
-            Action::TearDownStable => {
-                let teardown = Teardown {
-                    service,
-                    group: stable,
-                    quiet: None,
-                    end_streams_after: None,
-                    ignore_alarms: false,
-                    expected_route_revision,
-                };
-                self.admin
-                    .teardown(&teardown, &options("the new release has all calls", false))
-                    .await
-                    .map(drop)
-            }
+            Action::SwitchToStable => self.switch_to_stable(releases, state).await,
+            Action::TearDownStable => self.tear_down_stable(releases, state).await,
             // Argo's command line has no such patch, so the acceptance suite tests it with Argo.
             Action::MakeStable(hash) => return self.patch(argo, json!({ "stableRS": hash })).await,
             Action::ResumeArgo => {
@@ -123,7 +62,99 @@ impl Controller {
         }
     }
 
-    /// Changes the status of the Rollout, as Argo's own command line does.
+    /// Whether the apiserver still has this version of the Rollout. A watch that has failed keeps
+    /// its last objects, so `argo` can be out of date.
+    async fn is_up_to_date(&self, argo: &ArgoRollout, releases: &Releases) -> Result<bool, String> {
+        let current = self
+            .api(&releases.origin.namespace)
+            .get_opt(&argo.name_any())
+            .await
+            .map_err(|error| describe(&error))?;
+        Ok(current.and_then(|current| current.resource_version()) == argo.resource_version())
+    }
+
+    /// Starts a rollout with the new release as its canary.
+    async fn start_rollout(&self, releases: &Releases, plan: &Plan) -> Result<(), Error> {
+        let canary = GroupRef {
+            service: releases.service.clone(),
+            group: releases.new.group.clone(),
+        };
+        let start = Start {
+            canaries: vec![canary],
+            plan: plan.clone(),
+            replace: false,
+        };
+
+        // Two processes can both be active for a moment. Both derive the same request id from
+        // Argo's pause, so the registry starts only one rollout.
+        let mut options = change_options(releases.pause.as_deref().unwrap_or_default());
+        let hash = trimtab_proto::checksum(options.reason.as_bytes());
+        options.request_id = Some(format!("argo-{hash:x}"));
+
+        self.admin.start_rollout(&start, &options).await.map(drop)
+    }
+
+    /// Promotes, pauses or aborts the rollout with this id.
+    async fn steer(
+        &self,
+        releases: &Releases,
+        id: u64,
+        action: RolloutAction,
+        reason: &str,
+    ) -> Result<(), Error> {
+        let steering = Steering {
+            expected_id: Some(id),
+            ..Steering::new(&releases.service, action)
+        };
+        let options = ChangeOptions {
+            force: true,
+            ..change_options(reason)
+        };
+        self.admin
+            .steer_rollout(&steering, &options)
+            .await
+            .map(drop)
+    }
+
+    /// Gives all calls to the stable release, unless the route has changed since `state` was read.
+    async fn switch_to_stable(
+        &self,
+        releases: &Releases,
+        state: &ServiceState,
+    ) -> Result<(), Error> {
+        let target = ShiftTarget::SwitchTo(releases.stable.group.clone());
+        let shift = ServiceShift {
+            expected_route_revision: Some(state.status.route_revision),
+            ..ServiceShift::new(releases.service.clone(), target)
+        };
+        let options = ChangeOptions {
+            force: true,
+            ..change_options("the stable release of Argo")
+        };
+        self.admin.shift(&[shift], &options).await.map(drop)
+    }
+
+    /// Tears down the stable release, unless the route has changed since `state` was read.
+    async fn tear_down_stable(
+        &self,
+        releases: &Releases,
+        state: &ServiceState,
+    ) -> Result<(), Error> {
+        let teardown = Teardown {
+            service: releases.service.clone(),
+            group: releases.stable.group.clone(),
+            quiet: None,
+            end_streams_after: None,
+            ignore_alarms: false,
+            expected_route_revision: Some(state.status.route_revision),
+        };
+        let options = change_options("the new release has all calls");
+        self.admin.teardown(&teardown, &options).await.map(drop)
+    }
+
+    /// Changes the status of the Rollout, as Argo's own command line does. The patch names the
+    /// version that was read, so the apiserver refuses it if the Rollout has changed. The result
+    /// is `false` then.
     async fn patch(&self, argo: &ArgoRollout, status: Value) -> Result<bool, String> {
         let patch =
             json!({ "metadata": { "resourceVersion": argo.resource_version() }, "status": status });
@@ -140,5 +171,16 @@ impl Controller {
             Err(kube::Error::Api(status)) if status.is_conflict() => Ok(false),
             Err(error) => Err(describe(&error)),
         }
+    }
+}
+
+/// The options of a change that the sync makes for Argo.
+fn change_options(reason: &str) -> ChangeOptions {
+    ChangeOptions {
+        actor: "Argo Rollouts".to_owned(),
+        reason: reason.to_owned(),
+        force: false,
+        retry: true,
+        ..ChangeOptions::default()
     }
 }

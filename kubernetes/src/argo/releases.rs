@@ -18,14 +18,14 @@ pub(super) struct Releases {
     /// The source, namespace and workload of the Rollout's own Pods.
     pub(super) origin: InstanceOrigin,
     pub(super) stable: Release,
-    /// Equal to `stable` between two releases.
+    /// The release of the newest template. It equals `stable` between two releases.
     pub(super) new: Release,
     /// The hash of the Pod template of each group that still has Pods of this Rollout.
     pub(super) hashes: BTreeMap<String, String>,
     pub(super) replicas: usize,
     pub(super) is_aborted: bool,
     pub(super) is_paused_by_user: bool,
-    /// The pause is over, and `new` is not stable yet.
+    /// Whether Argo's pause is over, while `new` is not stable yet.
     pub(super) is_finishing: bool,
     /// Names the pause in which Argo waits for a verdict. It becomes the reason of the rollout.
     pub(super) pause: Option<String>,

@@ -42,10 +42,11 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
     Decision { action, events }
 }
 
-/// Any Pod can have the label of any service. So a label gives a Rollout no right.
+/// Returns why the Rollout must not control the service, if it does not own all instances. Any Pod
+/// can have the label of any service, so the label alone gives a Rollout no right.
 fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
     let name = &argo.service;
-    let own = &argo.origin;
+    let origin = &argo.origin;
     if service.status.instances.is_empty() {
         return Some(format!(
             "{name} has no instances. The Events of the Pods say why"
@@ -58,13 +59,15 @@ fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
         .iter()
         .find_map(|detail| match &detail.origin {
             None => Some(format!("{name} also has instances that are no Pods")),
-            Some(other) if (&other.source, &other.namespace) != (&own.source, &own.namespace) => {
+            Some(other)
+                if (&other.source, &other.namespace) != (&origin.source, &origin.namespace) =>
+            {
                 Some(format!(
                     "{name} has instances in {}/{}",
                     other.source, other.namespace
                 ))
             }
-            Some(other) if other != own && other.workload.starts_with("rollout/") => {
+            Some(other) if other != origin && other.workload.starts_with("rollout/") => {
                 Some(format!("{name} also has Pods of {}", other.workload))
             }
             Some(_) => None,
@@ -111,6 +114,13 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
         return switch(argo, service);
     }
 
+    answer_pause(argo, service)
+}
+
+/// Decides the next action while no rollout is live and only wanted releases have weight. There
+/// is something to do only if Argo waits for a verdict.
+fn answer_pause(argo: &Releases, service: &ServiceState) -> Next {
+    let new = argo.new.group.as_str();
     if argo.is_paused_by_user {
         return Ok(None);
     }
@@ -162,13 +172,20 @@ fn start(argo: &Releases, service: &ServiceState) -> Next {
     {
         return Err(events::rolled_back_early(argo));
     }
-    Ok(argo.plan.clone().ok().map(Box::new).map(Action::Start))
+
+    match &argo.plan {
+        Ok(plan) => Ok(Some(Action::Start(Box::new(plan.clone())))),
+        // `decide` has already added an Event about the invalid plan.
+        Err(_) => Ok(None),
+    }
 }
 
-/// The switch to the stable release, once that has all its Pods, or as many as serve now.
+/// Switches to the stable release once it has enough ready Pods: all its replicas, or as many as
+/// the largest group that serves now.
 fn switch(argo: &Releases, service: &ServiceState) -> Next {
     let ready = match service.group(&argo.stable.group) {
-        // The registry drains the instances of a torn-down group, and the switch ends that.
+        // The registry drains the instances of a torn-down group until the switch, so it counts
+        // none as ready. The count of Kubernetes is used instead.
         Some(group) if group.state() == GroupState::Retiring => argo.stable.ready,
         group => group.map_or(0, |group| group.ready as usize),
     };
@@ -188,8 +205,8 @@ fn switch(argo: &Releases, service: &ServiceState) -> Next {
     Ok(Some(Action::SwitchToStable))
 }
 
-/// The new release has all calls. Argo waits until the old one is torn down, so a rollback finds
-/// all its Pods.
+/// Decides the next action when the new release has all calls. Argo stays paused until the old
+/// release is torn down, so that a rollback still finds all Pods of the old release.
 fn finish(argo: &Releases, service: &ServiceState) -> Next {
     match service.group(&argo.stable.group) {
         Some(group) if group.state() != GroupState::Retiring => {}

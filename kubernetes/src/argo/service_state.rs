@@ -8,7 +8,7 @@ use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, Rollout, Roll
 #[derive(Debug, Default)]
 pub(super) struct ServiceState {
     pub(super) status: DescribeResponse,
-    /// The newest first.
+    /// The rollouts of the service, the newest first.
     pub(super) rollouts: Vec<Rollout>,
     /// The time since the last change of the route. Only known while Argo waits, and the new
     /// release has all calls.

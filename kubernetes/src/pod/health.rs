@@ -31,7 +31,7 @@ const FIRST_PROBE_WITHIN: SignedDuration = SignedDuration::from_secs(30);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Health {
     Constant(InstanceStatus),
-    /// STARTING afterwards.
+    /// The instance is SUSPECT until this time, and STARTING afterwards.
     SuspectUntil(Timestamp),
 }
 
@@ -89,6 +89,9 @@ fn closed_gate(pod: &Pod) -> Option<&str> {
     gates(pod).find(|gate| *gate != GATE && !is_true(pod, gate))
 }
 
+/// The time by which a kubelet that has returned must have probed the Pod. `None` if the containers
+/// are not ready for another reason.
+///
 /// A kubelet that has restarted reports running containers as not ready, until it has probed them.
 /// If its node was lost, `Ready` became false before that, while the same containers ran. A failed
 /// probe changes both conditions at once.

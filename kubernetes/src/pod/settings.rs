@@ -114,7 +114,8 @@ impl Settings {
 }
 
 impl Pairs<'_> {
-    /// `Ok(None)`: the key is not set.
+    /// Parses the value of a key. Returns `Ok(None)` if the key is not set. `rule` describes the
+    /// valid values, for the warning.
     fn read<T>(
         &self,
         key: &str,
@@ -126,7 +127,7 @@ impl Pairs<'_> {
     }
 
     fn invalid(&self, key: &str, value: &str, rule: &str) -> Warning {
-        // An annotation can have 256 KiB.
+        // The value is shortened for the message, because an annotation can have 256 KiB.
         let value: String = value.chars().take(64).collect();
         let kind = self.kind;
         Warning {
@@ -152,15 +153,17 @@ pub(crate) fn is_name(value: &str) -> bool {
         && value.chars().all(|c| is_end(c) || "._-".contains(c))
 }
 
-/// These annotations are for other programs too. So an invalid one does not keep a Pod from its
-/// calls.
+/// The metrics endpoint that the `prometheus.io/` annotations name. Other programs use these
+/// annotations too, so an invalid one is ignored, and does not keep the Pod from getting calls.
 fn prometheus_endpoint(pod: &Pod) -> Option<String> {
     let get = |name: &str| {
         pod.annotations()
             .get(&format!("prometheus.io/{name}"))
             .map(String::as_str)
     };
-    get("scrape").filter(|scrape| *scrape == "true")?;
+    if get("scrape") != Some("true") {
+        return None;
+    }
 
     let port = match get("port") {
         Some(port) => format!(":{}", selected_port(pod, port)?),
@@ -175,7 +178,8 @@ fn prometheus_endpoint(pod: &Pod) -> Option<String> {
         .then_some(endpoint)
 }
 
-/// At most two, which fit into a value of the metadata.
+/// The paths of the Pod's HTTP probes, separated by commas. At most two are returned, so that they
+/// fit into a value of the metadata.
 fn probe_paths(pod: &Pod) -> Option<String> {
     let probes = pod
         .spec

@@ -23,6 +23,9 @@ const GRPC_NAMES: [&str; 17] = [
     "UNAUTHENTICATED",
 ];
 
+/// The number of the gRPC status UNKNOWN.
+const GRPC_UNKNOWN: u16 = 2;
+
 /// A gRPC status, an HTTP status, or the reason why a call has neither. It has about 60 values.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Status(u16);
@@ -70,6 +73,7 @@ impl Status {
             101 => Status::STREAM_CLOSED,
             100..300 => Status::OK,
             301..=304 | 307 | 308 | 400..=416 | 422 | 429 | 431 | 500..=504 | 507 => Status(code),
+            // The code that ends in 99 stands for its whole class, such as 499 for 4xx.
             300..600 => Status(code / 100 * 100 + 99),
             _ => Status::ERROR,
         }
@@ -77,11 +81,11 @@ impl Status {
 
     /// Converts a gRPC status. A number above 16 is UNKNOWN.
     pub fn grpc(code: u16) -> Status {
-        Status(if usize::from(code) < GRPC_NAMES.len() {
-            code
+        if usize::from(code) < GRPC_NAMES.len() {
+            Status(code)
         } else {
-            2
-        })
+            Status(GRPC_UNKNOWN)
+        }
     }
 
     /// Reads the label of a metric: `404`, `4xx`, `NOT_FOUND` or `NotFound`.
@@ -94,6 +98,7 @@ impl Status {
                 .map(Status::http);
         }
 
+        // Some labels spell this status with one L, so the comparison below would not find it.
         let label = if label == "Canceled" {
             "CANCELLED"
         } else {
@@ -124,6 +129,8 @@ impl Status {
         match self.0 {
             0 | 304 | 606 => Outcome::Success,
             605 => Outcome::Cancelled,
+            // The gRPC statuses are UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL,
+            // UNAVAILABLE and DATA_LOSS.
             2 | 4 | 8 | 13..=15 | 429 | 500.. => Outcome::Failure,
             300..400 => Outcome::Redirect,
             _ => Outcome::ClientError,
@@ -141,12 +148,13 @@ impl Status {
         }
     }
 
-    /// Whether it is 429 or RESOURCE_EXHAUSTED. The limit may apply only to one caller.
+    /// Whether the status is 429 or RESOURCE_EXHAUSTED. The limit may apply only to one caller.
     pub fn is_overload(self) -> bool {
         matches!(self.0, 8 | 429)
     }
 
-    /// Whether it is 404 or UNIMPLEMENTED. Such a call does not show that its method exists.
+    /// Whether the status is 404 or UNIMPLEMENTED. Such a call does not show that its method
+    /// exists.
     pub fn is_unknown_method(self) -> bool {
         matches!(self.0, 12 | 404)
     }

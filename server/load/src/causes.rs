@@ -13,7 +13,7 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::route::shares;
 use trimtab_registry::state::Registry;
 
-/// A change is recent from this time before an alarm on.
+/// A change is recent if it was made at most this long before an alarm began, or later.
 const RECENT_MS: u64 = 600_000;
 
 /// A dependency explains failures only if it can account for one in so many of them.
@@ -32,12 +32,12 @@ pub type Troubled = BTreeMap<ServiceName, Trouble>;
 /// What the alarms of one service say.
 #[derive(Clone, Copy, Debug)]
 pub struct Trouble {
-    /// The start of its first such alarm, by the wall clock.
+    /// The start of the service's first such alarm, by the wall clock.
     pub since_ms: u64,
-    /// Its failed requests in the last 10 seconds.
+    /// The failed requests of the service in the last 10 seconds.
     pub errors: u64,
-    /// Whether it fails for a reason that no dependency explains: one of its releases is worse
-    /// than another, or it has no ready instance.
+    /// Whether the service fails for a reason that no dependency explains: one of its releases is
+    /// worse than another, or it has no ready instance.
     pub has_own_cause: bool,
 }
 
@@ -45,9 +45,9 @@ pub struct Trouble {
 /// without a period.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LikelyCause {
-    /// That service.
+    /// The service that is the likely cause.
     pub service: ServiceName,
-    /// The services on the way to it, the direct dependency first.
+    /// The services between the failing service and the cause, the direct dependency first.
     pub through: Vec<ServiceName>,
 }
 
@@ -105,6 +105,7 @@ impl FailedCalls {
             next = self.direct_cause(dependency, trouble.errors, troubled);
         }
 
+        // The chain begins with `service` itself, which is not its own cause.
         let (cause, through) = chain[1..].split_last()?;
         Some(LikelyCause {
             service: (*cause).clone(),

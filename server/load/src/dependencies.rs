@@ -22,12 +22,16 @@ const SLOT: Duration = Duration::from_millis(900);
 /// Totals wrap around, so a larger number in one report could cancel the calls of others.
 const COUNT_MAX: u64 = u32::MAX as u64;
 
+/// The most latency that one report adds, for the same reason as [`COUNT_MAX`].
+const LATENCY_MICROS_MAX: u128 = 1 << 46;
+
 /// The release whose calls a report has.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Source {
-    /// `None`: the caller names no service.
+    /// The release that the caller says it is part of. `None` if the caller names no service.
     pub release: Option<PartOf>,
-    /// Whether the caller has proven that. Only then do its calls count in a rollout.
+    /// Whether the caller has proven that it is this release. Only then do its calls count in a
+    /// rollout.
     pub is_verified: bool,
 }
 
@@ -36,7 +40,7 @@ pub struct Source {
 pub struct Calls {
     /// Requests. A retried request counts once, by its last attempt.
     pub calls: u64,
-    /// The failed ones.
+    /// The requests that failed.
     pub errors: u64,
     timed_calls: u64,
     latency_micros: u64,
@@ -65,14 +69,14 @@ impl Calls {
             calls,
             errors: requests.faults.min(calls),
             timed_calls: load.latencies.calls().min(calls),
-            latency_micros: load.latency_total.as_micros().min(1 << 46) as u64,
+            latency_micros: load.latency_total.as_micros().min(LATENCY_MICROS_MAX) as u64,
         }
     }
 
     /// Calls that have all succeeded, and took `latency` together.
     pub fn from_successes(calls: u64, latency: Duration) -> Calls {
         let calls = calls.min(COUNT_MAX);
-        let latency_micros = latency.as_micros().min(1 << 46) as u64;
+        let latency_micros = latency.as_micros().min(LATENCY_MICROS_MAX) as u64;
         Calls {
             calls,
             errors: 0,

@@ -28,25 +28,25 @@ use crate::service_load::ServiceLoad;
 /// What is known about the calls of one service.
 #[derive(Clone, Copy, Debug)]
 pub struct Evidence<'a> {
-    /// Its route and its instances.
+    /// The route and the instances of the service.
     pub view: &'a ServiceView,
-    /// Its calls within [`LOAD_WINDOW`].
+    /// The calls to the service within [`LOAD_WINDOW`].
     pub recent: &'a ServiceLoad,
-    /// Its calls of the last minutes.
+    /// The calls to the service in the last minutes.
     pub long: &'a LongWindows,
     /// Whether all of `recent` is from after the last change of the route. Otherwise the latencies
     /// of its groups are from different seconds.
     pub is_settled: bool,
-    /// Its findings that have an alarm now.
+    /// The findings about the service that have an alarm now.
     pub raised: &'a [Raised],
 }
 
 /// A finding that has an alarm.
 #[derive(Clone, Debug)]
 pub struct Raised {
-    /// The kind of its subject.
+    /// The kind of the finding's subject.
     pub kind: Kind,
-    /// Its group. It is not read for [`Kind::ServiceFails`].
+    /// The group that the finding is about. It is not read for [`Kind::ServiceFails`].
     pub group: Option<GroupName>,
     /// The time since the alarm began.
     pub age: Duration,
@@ -59,16 +59,16 @@ pub struct Finding {
     pub subject: Subject,
     /// One sentence with the numbers, without a final period.
     pub message: String,
-    /// Further sentences of that form.
+    /// Further sentences, also without a final period.
     pub details: Vec<String>,
     /// The release that has had all calls, if the subject is [`Subject::Service`].
     pub only_release: Option<GroupName>,
-    /// The release that it was compared with.
+    /// The better release with which the subject was compared.
     pub better: Option<GroupName>,
     /// The release whose rollback the numbers support: it is worse than another one, or the
     /// failures have begun with it.
     pub suspect: Option<GroupName>,
-    /// Whether the last 10 seconds alone show it.
+    /// Whether the last 10 seconds alone show the problem.
     pub is_recent: bool,
 }
 
@@ -155,6 +155,9 @@ impl Evidence<'_> {
         })
     }
 
+    /// Collects the findings of the recent calls, then of the long windows, and last those that
+    /// keep an alarm raised. The first finding about a subject is kept, so the shortest window
+    /// wins.
     fn look_back(&self, scope: &Scope) -> Vec<Finding> {
         let mut findings = Vec::new();
         for finding in self.recent_calls(scope).findings() {
@@ -162,7 +165,8 @@ impl Evidence<'_> {
         }
 
         let about_service = self.long.all.iter().filter_map(|window| {
-            Some((window, self.long_calls(scope, window).failure_of_service()?))
+            let finding = self.long_calls(scope, window).failure_of_service()?;
+            Some((window, finding))
         });
         let about_releases = self.long.comparable().iter().flat_map(|window| {
             let findings = self.long_calls(scope, window).comparisons();
@@ -208,8 +212,9 @@ impl Evidence<'_> {
         })
     }
 
-    /// The finding for an alarm of this `age` whose calls are not clearly below its threshold yet.
-    /// It ends in any case when the longest window has too few faults for an alarm.
+    /// The finding that keeps an alarm of this `age` raised, because the calls are not clearly
+    /// below the threshold yet. The alarm ends in any case when the longest window has too few
+    /// faults for one.
     fn unrecovered(&self, scope: &Scope, subject: Subject, age: Duration) -> Option<Finding> {
         if subject
             .group()
@@ -225,7 +230,8 @@ impl Evidence<'_> {
             return None;
         }
 
-        // A window that reaches back to the healthy time before the alarm shows no recovery.
+        // Only the windows since the alarm began are checked. A longer window includes the healthy
+        // time before the alarm, so a low rate in it would not show a recovery.
         let mut latest = None;
         for (length, excess) in self.excesses(scope, &subject) {
             if length > age.saturating_add(LOAD_WINDOW) {
@@ -308,7 +314,7 @@ fn in_the_last(length: Duration) -> String {
 // === impl Subject ===
 
 impl Subject {
-    /// The kind of its alarm.
+    /// The kind of alarm that a finding about this subject raises.
     pub fn kind(&self) -> Kind {
         match self {
             Self::Service => Kind::ServiceFails,
@@ -318,7 +324,7 @@ impl Subject {
         }
     }
 
-    /// Its release. `None` for the whole service.
+    /// The release that the subject belongs to. `None` for the whole service.
     pub fn group(&self) -> Option<&GroupName> {
         match self {
             Self::Service => None,
@@ -340,8 +346,9 @@ impl Raised {
                 .is_none_or(|group| self.group.as_ref() == Some(group))
     }
 
-    /// The subjects that can keep it raised. An alarm about an instance does not say which one is
-    /// meant, so it lasts only while a window still finds an outlier.
+    /// The subjects that can keep the alarm raised. An alarm about an instance has none, because it
+    /// does not say which instance is meant. So that alarm lasts only while a window still finds an
+    /// outlier.
     fn subjects(&self) -> Vec<Subject> {
         match (self.kind, self.group.clone()) {
             (Kind::ServiceFails, _) => vec![Subject::Service],

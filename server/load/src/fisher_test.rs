@@ -1,12 +1,16 @@
 //! Fisher's exact test (1935): whether one of two rates is too high for chance.
 
-/// Bounds the time for huge counts. It is many standard deviations for any real count.
+/// The most terms of a sum, which bounds the time for huge counts. For any real count, that many
+/// terms cover many standard deviations.
 const TERMS_MAX: usize = 100_000;
 
 /// The one-sided probability that the first row has at least so many of the faults of both, if
 /// their true rates are equal. Each row has the calls with a fault, and those without one.
 pub(crate) fn chance(table: [[u64; 2]; 2]) -> f64 {
     let [[a, b], [c, d]] = table.map(|row| row.map(|count| count as f64));
+    // All probabilities are relative to that of the observed table, which is therefore 1. The
+    // result is the weight of the tables that are at least as bad, divided by the weight of all
+    // tables.
     let as_bad = 1.0 + tail([a, d], [b, c]);
     as_bad / (as_bad + tail([b, c], [a, d]))
 }

@@ -17,7 +17,8 @@ const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 const PERIOD_MIN: Duration = Duration::from_secs(2);
 
-/// The rows of one hour, of 40 bytes each. With many groups the periods get longer.
+/// The most rows that one hour may have. A row takes 40 bytes. With many groups, the periods get
+/// longer to stay within this limit.
 const ROWS_MAX: u32 = 1_000_000;
 
 /// The periods of the last hour.
@@ -28,7 +29,7 @@ pub struct History {
     cursor: Cursor,
     /// The groups of the last poll. The rows share their names.
     groups: BTreeSet<Arc<Group>>,
-    /// Oldest first.
+    /// The periods, the oldest first.
     periods: VecDeque<Period>,
     /// The last minutes in more detail.
     pub last_minutes: LastMinutes,
@@ -45,19 +46,20 @@ struct Period {
     start_ms: u64,
     end_ms: u64,
     is_partial: bool,
-    /// Sorted by group.
+    /// One row for each group with calls, sorted by group.
     rows: Box<[Row]>,
 }
 
 #[derive(Debug)]
 struct Row {
     group: Arc<Group>,
-    /// The attempts that followed the weights. Rollouts use them. A latency of 0 is not known.
+    /// The attempts that followed the weights. Rollouts use this field and the next three.
     calls: u32,
     errors: u32,
     client_faults: u32,
+    /// The mean latency. In all latencies of a row, 0 means that the latency is not known.
     mean_micros: u32,
-    /// All requests. Charts show them.
+    /// All requests. Charts show this field and the next three.
     requests: u32,
     failed_requests: u32,
     p50_micros: u32,
@@ -79,7 +81,7 @@ impl History {
             .advance(poll, services.iter().copied())
             .unwrap_or_default();
 
-        let known = std::mem::take(&mut self.groups);
+        let earlier_groups = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
         self.last_minutes.expire(now_ms);
         for (service, calls) in services.into_iter().zip(&period.services) {
@@ -100,7 +102,7 @@ impl History {
                     service: service.to_owned(),
                     called: called.clone(),
                 };
-                let group = known
+                let group = earlier_groups
                     .get(&group)
                     .cloned()
                     .unwrap_or_else(|| Arc::new(group));
@@ -210,11 +212,11 @@ impl Period {
 }
 
 impl Row {
-    fn new(group: Arc<Group>, load: &Load, all: &Load) -> Row {
-        let requests = Rate::from_requests(all);
+    fn new(group: Arc<Group>, load: &Load, shown: &Load) -> Row {
+        let requests = Rate::from_requests(shown);
         let narrow = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
         let micros = |share| {
-            let latency = all.latencies.quantile(share);
+            let latency = shown.latencies.quantile(share);
             latency.map_or(0, |latency| narrow(latency.as_micros()).max(1))
         };
         Row {

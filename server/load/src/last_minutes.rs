@@ -49,7 +49,8 @@ struct Switch {
     at_ms: u64,
     group: GroupName,
     before: Option<BeforeSwitch>,
-    /// `None` if this replica has not seen the first calls after it.
+    /// The failures around the switch. `None` if this replica has not seen the first calls after
+    /// it.
     around: Option<AroundSwitch>,
 }
 
@@ -66,9 +67,9 @@ pub(crate) struct AroundSwitch {
 #[derive(Debug, Default)]
 pub struct LongWindows {
     pub(crate) all: Vec<Window>,
-    /// The same without the time before the last change of the weights, or before the last gap in
-    /// the calls of a release. Only in them can releases be compared. `None`: there is no such
-    /// time.
+    /// The windows without the time before the last change of the weights, or before the last gap
+    /// in the calls of a release. Releases can be compared only in these windows. `None` if no time
+    /// had to be left out, so that `all` can be used.
     pub(crate) since_change: Option<Vec<Window>>,
     pub(crate) before_switch: Option<BeforeSwitch>,
     pub(crate) around_switch: Option<AroundSwitch>,
@@ -81,10 +82,11 @@ pub(crate) struct Window {
 }
 
 /// The calls of the replaced releases in the 10 minutes before a switch. If a plan has accepted
-/// that the new release differs from them, these are its own calls.
+/// that the new release differs from them, these are instead the new release's own calls before the
+/// switch.
 #[derive(Clone, Debug)]
 pub(crate) struct BeforeSwitch {
-    /// The one of them that had most weight.
+    /// The release with the highest weight among those whose calls are in `load`.
     pub(crate) group: GroupName,
     pub(crate) load: Load,
     /// The calls to all releases in each second.
@@ -98,7 +100,8 @@ struct Slice {
     instances: BTreeMap<(GroupName, InstanceId), InstanceCalls>,
 }
 
-/// It is far smaller than a [`Load`], which has a histogram.
+/// The counts of one instance. A [`Load`] is not used here, because its histogram makes it far
+/// larger.
 #[derive(Clone, Copy, Debug, Default)]
 struct InstanceCalls {
     calls: u64,
@@ -230,6 +233,7 @@ fn windows(slices: &VecDeque<Slice>, count: usize, now_ms: u64) -> Vec<Window> {
             continue;
         };
 
+        // Each window contains the shorter ones, so only the additional slices are added.
         for slice in within.clone().skip(summed) {
             for (called, load) in &slice.groups {
                 let sum = groups.entry(called.clone()).or_default();
@@ -340,6 +344,8 @@ impl Switch {
 // === impl BeforeSwitch ===
 
 impl BeforeSwitch {
+    /// Sums up the calls of the replaced releases before a switch. If the new release `is_accepted`
+    /// with its differences, its own calls are summed up instead.
     fn new(slices: &VecDeque<Slice>, switch: &RouteChange, is_accepted: bool) -> Option<Self> {
         let new = switch.after.weights.only()?;
         let compared = switch
@@ -354,19 +360,15 @@ impl BeforeSwitch {
             .iter()
             .filter(|slice| slice.time_ms.end <= switch.at_ms);
         let start_ms = before.clone().next()?.time_ms.start;
-        let time_ms = before
-            .clone()
-            .next_back()?
-            .time_ms
-            .end
-            .saturating_sub(start_ms);
+        let end_ms = before.clone().next_back()?.time_ms.end;
+        let time_ms = end_ms.saturating_sub(start_ms);
         let loads = before.flat_map(|slice| &slice.groups);
         let calls: f64 = loads.clone().map(|(_, load)| load.calls as f64).sum();
 
-        let usual = loads.filter(|(called, _)| (called.as_ref() == Some(new)) == is_accepted);
+        let baseline = loads.filter(|(called, _)| (called.as_ref() == Some(new)) == is_accepted);
         Some(Self {
             group: group.clone(),
-            load: usual.map(|(_, load)| load).sum(),
+            load: baseline.map(|(_, load)| load).sum(),
             rate: 1e3 * calls / time_ms.max(1) as f64,
         })
     }
@@ -404,19 +406,19 @@ impl Slice {
     /// Whether a release with weight had no call, although chance does not explain that.
     fn lacks_release(&self, service: &Service) -> bool {
         let calls = |(_, load): &(Called, Load)| Fault::Failure.rate(load).calls;
-        let all = self.groups.iter().map(calls).fold(0, u64::saturating_add);
+        let total = self.groups.iter().map(calls).fold(0, u64::saturating_add);
 
         let mut weights = service
             .route()
             .into_iter()
             .flat_map(|route| route.weights.iter());
         weights.any(|(group, weight)| {
-            let mut own = self
+            let mut of_group = self
                 .groups
                 .iter()
                 .filter(|(called, _)| called.as_ref() == Some(group));
-            own.all(|own| calls(own) == 0)
-                && misses_share(0, all, f64::from(weight) / f64::from(WHOLE))
+            of_group.all(|entry| calls(entry) == 0)
+                && misses_share(0, total, f64::from(weight) / f64::from(WHOLE))
         })
     }
 }

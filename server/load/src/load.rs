@@ -24,7 +24,7 @@ pub type Called = Option<GroupName>;
 pub struct Load {
     /// Calls that ended within the period.
     pub calls: u64,
-    /// The failed ones of these calls.
+    /// The calls in `calls` that failed.
     pub errors: u64,
     /// The failed calls that may be normal for the service, such as NOT_FOUND from a gRPC client.
     pub ambiguous_errors: u64,
@@ -38,7 +38,7 @@ pub struct Load {
     pub sticky_calls: u64,
     /// Attempts after an attempt in another group. They are not in `calls`.
     pub fallback_calls: u64,
-    /// The failed ones of these attempts.
+    /// The attempts in `fallback_calls` that failed.
     pub fallback_errors: u64,
     /// The failed attempts that did not end their request.
     pub retried: u64,
@@ -48,7 +48,7 @@ pub struct Load {
     pub time_in_flight: Duration,
     /// Sum of the latencies of the successful calls.
     pub latency_total: Duration,
-    /// Histogram of these latencies, if callers report them.
+    /// A histogram of the latencies of the successful calls, if callers report them.
     pub latencies: Latencies,
     /// Time since the last call; `None` without any.
     pub last_call_age: Option<Duration>,

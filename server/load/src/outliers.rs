@@ -33,14 +33,22 @@ pub struct Diagnosis<'a> {
 /// An instance with far more faults than the others of its group.
 #[derive(Debug)]
 pub struct Outlier<'a> {
-    /// Its group.
+    /// The group of the instance.
     pub group: &'a GroupName,
-    /// Its id.
+    /// The id of the instance.
     pub id: InstanceId,
-    /// Its faults.
+    /// The faults of the instance.
     pub faults: u64,
     /// The faults of all instances of the group.
     pub faults_of_group: u64,
+}
+
+/// An outlier within one release.
+struct OutlierRates {
+    id: InstanceId,
+    rate: Rate,
+    /// The rate of the worst instance that is not among the worst tenth.
+    next_worst: Rate,
 }
 
 impl<'a> Diagnosis<'a> {
@@ -68,8 +76,16 @@ impl<'a> Diagnosis<'a> {
                 .map(|instance| &**instance)
                 .collect();
 
-            for (id, rate, next) in find(&rates, group_rate.calls, &instances) {
-                let expected = (next.part() * rate.calls as f64) as u64;
+            for outlier in find(&rates, group_rate.calls, &instances) {
+                let OutlierRates {
+                    id,
+                    rate,
+                    next_worst,
+                } = outlier;
+
+                // The faults that the instance would have had at the rate of the next worst one
+                // still count against the release.
+                let expected = (next_worst.part() * rate.calls as f64) as u64;
                 let left = not_of_outliers.entry(group).or_insert(faults_of_group);
                 *left = left.saturating_sub(rate.faults.saturating_sub(expected));
                 outliers.push(Outlier {
@@ -126,7 +142,7 @@ fn unnamed_calls(reported: &BTreeMap<InstanceId, Rate>, calls: u64) -> f64 {
     }
 }
 
-/// The outliers of one release, each with its rate and that of the next worst instance.
+/// The outliers of one release.
 ///
 /// `calls` are all calls to the release. Callers may not name the instance of a successful call.
 /// Such calls are divided by capacity among the `instances` that are ready or had faults.
@@ -134,8 +150,9 @@ fn find(
     reported: &BTreeMap<InstanceId, Rate>,
     calls: u64,
     instances: &[&Instance],
-) -> Vec<(InstanceId, Rate, Rate)> {
-    // An instance may have left since its faults.
+) -> Vec<OutlierRates> {
+    // An instance may have left since its faults, so that its capacity is not known. It then gets
+    // the largest capacity of the group.
     let largest = instances.iter().map(|instance| instance.capacity()).max();
     let mut capacities: BTreeMap<_, _> = reported
         .keys()
@@ -161,16 +178,24 @@ fn find(
     let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.calls > 0).collect();
     ranked.sort_by(|(_, a), (_, b)| b.part().total_cmp(&a.part()).then(b.calls.cmp(&a.calls)));
 
-    let Some((worst, others @ &[(_, next), ..])) =
-        ranked.split_at_checked((ranked.len() / 10).max(1))
-    else {
+    // The worst tenth, and at least one instance, are compared with the other instances.
+    let worst_count = (ranked.len() / 10).max(1);
+    let Some((worst, others)) = ranked.split_at_checked(worst_count) else {
         return Vec::new();
     };
+    let Some(&(_, next_worst)) = others.first() else {
+        return Vec::new();
+    };
+
     let others: Rate = others.iter().map(|(_, rate)| *rate).sum();
     let outliers = worst.iter().filter(|(_, rate)| {
-        rate.part() > FAULTS_ALARM.above(next.part()) && rate.is_clearly_above(others)
+        rate.part() > FAULTS_ALARM.above(next_worst.part()) && rate.is_clearly_above(others)
     });
     outliers
-        .map(|&(id, rate)| (id.clone(), rate, next))
+        .map(|&(id, rate)| OutlierRates {
+            id: id.clone(),
+            rate,
+            next_worst,
+        })
         .collect()
 }

@@ -36,7 +36,8 @@ struct DependencyRow {
     is_verified: bool,
 }
 
-/// The totals at the last poll. With it, each reported call is in at most one period.
+/// The totals at the last poll. They are subtracted from the next poll, so each reported call is in
+/// at most one period.
 #[derive(Debug, Default)]
 pub struct Cursor {
     replicas: BTreeMap<u64, Option<u64>>,
@@ -50,8 +51,9 @@ struct Row {
     replica: u64,
     /// Whether the calls named their group.
     is_by_name: bool,
-    /// The names of a service, a group, the kind of the row, an instance and an identity. Spaces
-    /// separate them. Only the last name can have one.
+    /// The names of the service, the group, the kind of the row, the instance and the identity,
+    /// joined with spaces. The result is unambiguous, because only the last name can contain a
+    /// space.
     names: String,
 }
 
@@ -65,8 +67,8 @@ struct RowTotals {
 /// The calls between two polls.
 #[derive(Debug, Default)]
 pub struct Period {
-    /// In the order in which the services were named. Only `by_name` has the calls by rule or by
-    /// name.
+    /// The calls to each service, in the order in which the services were named. Calls by rule or
+    /// by name are only in the field `by_name`.
     pub services: Vec<ServiceLoad>,
     /// Whether calls may be missing, because a replica has restarted or missed one of the polls.
     pub is_partial: bool,
@@ -149,6 +151,7 @@ impl Poll {
     pub fn recent_errors(&self, service: &str) -> u64 {
         self.rows(service)
             .map(|(.., row)| row)
+            // The rows of instances and identities repeat calls that the row of their group has.
             .filter(|row| row.instance_id.is_empty() && row.identity.is_empty())
             .map(|row| totals::since(row, None).errors)
             .fold(0, u64::saturating_add)
@@ -203,7 +206,8 @@ impl Cursor {
             period.services.push(load);
         }
 
-        (!before.replicas.is_empty()).then_some(period)
+        let is_first_poll = before.replicas.is_empty();
+        (!is_first_poll).then_some(period)
     }
 
     /// Stores the totals of the calls to a service, and returns their growth since `before`. Sets

@@ -31,12 +31,14 @@ pub const LATENCY_ALARM: Threshold = Threshold::new(3.0, 10.0);
 /// The part of a release's calls that must be beyond [`LATENCY_ALARM`].
 pub const SLOW_PART: f64 = 0.75;
 
-/// The calls that a release needs for a comparison of latencies, and for one by a stricter rule.
+/// The timed calls that a release needs for a comparison of latencies.
 const TIMED_MIN: u64 = 50;
+/// With at least this many calls, a slow release is still found, but by a stricter rule.
 const FEW_TIMED_MIN: u64 = 5;
 
-/// Estimated latencies are rough. They must differ by this factor, and the higher one be this long.
+/// Estimated latencies are rough, so they must differ by this factor.
 const ESTIMATE_FACTOR: u32 = 10;
+/// An estimated latency must also be longer than this to count as slow.
 const SLOW_ESTIMATE: Duration = Duration::from_secs(1);
 
 /// A difference that is less probable than this is not chance.
@@ -57,14 +59,14 @@ pub enum Fault {
 pub struct Rate {
     /// All calls.
     pub calls: u64,
-    /// Those with the fault.
+    /// The calls that had the fault.
     pub faults: u64,
 }
 
 // === impl Fault ===
 
 impl Fault {
-    /// The more severe one comes first.
+    /// Both kinds of faults, the more severe one first.
     pub const ALL: [Fault; 2] = [Fault::Failure, Fault::NoSuccess];
 
     /// Whether a call with this status has the fault.
@@ -173,22 +175,22 @@ impl Sum for Rate {
     }
 }
 
-/// Whether it may be chance that `count` of `of` calls have a property that each call has with the
-/// probability `expected`. Uses Chernoff's bound.
-pub fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
-    chance_bound(count, of, expected) >= CHANCE
+/// Whether it may be chance that `count` of `total` calls have a property that each call has with
+/// the probability `expected`. Uses Chernoff's bound.
+pub fn may_be_chance(count: u64, total: u64, expected: f64) -> bool {
+    chance_bound(count, total, expected) >= CHANCE
 }
 
-/// Chernoff's bound of the probability that `count` of `of` calls are so far from the part
-/// `expected`, on their side of it.
-pub fn chance_bound(count: u64, of: u64, expected: f64) -> f64 {
-    let part = count as f64 / of.max(1) as f64;
+/// Chernoff's bound of the probability that chance puts `count` of `total` calls at least this far
+/// from the fraction `expected`, in the same direction.
+pub fn chance_bound(count: u64, total: u64, expected: f64) -> f64 {
+    let part = count as f64 / total.max(1) as f64;
     let term = |part: f64, expected: f64| match part {
         0.0 => 0.0,
         part => part * (part / expected).ln(),
     };
     let divergence = term(part, expected) + term(1.0 - part, 1.0 - expected);
-    (-(of as f64) * divergence).exp()
+    (-(total as f64) * divergence).exp()
 }
 
 /// Whether a group got less than half of its share of `all` calls, beyond chance. `share` is 0 to
@@ -211,10 +213,9 @@ pub fn much_faster(load: &Load, other: &Load) -> Option<Duration> {
     }
 
     let slow = load.latencies.quantile(1.0 - SLOW_PART)?;
-    let usual = other
-        .latencies
-        .quantile(if calls >= TIMED_MIN { 0.5 } else { 0.99 })?;
-    let is_faster = 1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * usual.as_secs_f64());
+    let quantile = if calls >= TIMED_MIN { 0.5 } else { 0.99 };
+    let baseline = other.latencies.quantile(quantile)?;
+    let is_faster = 1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * baseline.as_secs_f64());
     if is_faster {
         other.latencies.quantile(0.5)
     } else {

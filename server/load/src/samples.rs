@@ -23,19 +23,19 @@ const RESPONSES_MAX: u64 = u32::MAX as u64;
 /// What some samples have in common.
 #[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Sampled {
-    /// The name of their method.
+    /// The name of the samples' method.
     pub method: String,
     /// A success or a redirect.
     pub status: Status,
-    /// The set of their bucket, below [`BUCKET_SETS`]. `None`: they are not sticky.
+    /// The set of the calls' bucket, below [`BUCKET_SETS`]. `None` if the calls are not sticky.
     pub set: Option<u8>,
     /// The instance that answered, if that is known.
     pub instance: Option<InstanceId>,
-    /// Whether their fields were compared.
+    /// Whether the fields of the responses were compared.
     pub has_fields: bool,
-    /// Whether their bodies were compressed.
+    /// Whether the bodies of the responses were compressed.
     pub is_compressed: bool,
-    /// The usual traits that they lack, such as `header etag`.
+    /// The usual traits that the responses lack, such as `header etag`.
     pub lost: Vec<String>,
 }
 
@@ -43,10 +43,15 @@ pub struct Sampled {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Samples(BTreeMap<Sampled, u64>);
 
-/// The samples of one group at one replica. Each row has its total, and the time of its last
-/// sample.
+/// The samples of one group at one replica.
 #[derive(Debug, Default)]
-pub struct SampleTotals(BTreeMap<Sampled, (u64, Duration)>);
+pub struct SampleTotals(BTreeMap<Sampled, RowTotal>);
+
+#[derive(Debug, Default)]
+struct RowTotal {
+    responses: u64,
+    last_sample_at: Duration,
+}
 
 // === impl Samples ===
 
@@ -92,7 +97,8 @@ impl Samples {
         }
     }
 
-    /// Removes the samples of an earlier total. A row with fewer has begun again, and stays.
+    /// Subtracts the samples of an earlier total. A row with fewer samples than before has begun
+    /// again at 0, so it is kept as it is.
     pub fn subtract(&mut self, earlier: &Samples) {
         self.0.retain(|sampled, responses| {
             let before = earlier.0.get(sampled).copied().unwrap_or(0);
@@ -121,21 +127,22 @@ impl SampleTotals {
                 sampled.set = None;
             }
             if self.0.len() < 2 * EXACT_ROWS_MAX || self.0.contains_key(&sampled) {
-                let (total, at) = self.0.entry(sampled).or_default();
-                *total = total.saturating_add(responses);
-                *at = now;
+                let total = self.0.entry(sampled).or_default();
+                total.responses = total.responses.saturating_add(responses);
+                total.last_sample_at = now;
             }
         }
     }
 
     /// Removes the rows without recent samples.
     pub fn expire(&mut self, now: Duration) {
-        self.0.retain(|_, (_, at)| now < *at + ROW_LIFETIME);
+        self.0
+            .retain(|_, total| now < total.last_sample_at + ROW_LIFETIME);
     }
 
-    /// Converts them for another replica.
+    /// Converts the totals into messages for another replica.
     pub fn to_messages(&self) -> Vec<ResponseSamples> {
-        let messages = self.0.iter().map(|(sampled, (total, _))| ResponseSamples {
+        let messages = self.0.iter().map(|(sampled, total)| ResponseSamples {
             method: sampled.method.clone(),
             status: sampled.status.number(),
             bucket_set: sampled.set.map(u32::from),
@@ -146,7 +153,7 @@ impl SampleTotals {
             has_fields: sampled.has_fields,
             is_compressed: sampled.is_compressed,
             lost_traits: sampled.lost.clone(),
-            responses: *total,
+            responses: total.responses,
         });
         messages.collect()
     }

@@ -16,20 +16,23 @@ use crate::table::{Row, Sums, Table};
 /// The most instances of a release that are scraped.
 pub const INSTANCES_MAX: usize = 20;
 
-/// Some exporters compute the start of their process anew for each scrape.
+/// Some exporters compute the start of their process anew for each scrape. So a start time that
+/// differs by at most this much is no restart.
 const START_JITTER_SECONDS: f64 = 2.0;
 
-/// A sum of floats depends a little on their order.
+/// A sum of floats depends a little on their order. So a counter that is lower by at most this
+/// fraction has not fallen.
 const ROUNDING: f64 = 1e-9;
 
 /// The sums of one scrape, or their growth since an earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape {
-    /// The series of most `calls`. `None`: the instance has no known one.
+    /// The series that has most of the `calls`. `None` if the instance has no known series of
+    /// calls.
     pub served: Option<&'static Served>,
-    /// The calls that it has served, by route, without probes.
+    /// The calls that the instance has served, by route, without probes.
     pub calls: Table,
-    /// The other metrics that it has.
+    /// The other metrics of the instance.
     pub metrics: BTreeMap<Metric, f64>,
     /// Whether some routes count as "other", because there were too many.
     has_overflow: bool,
@@ -92,7 +95,8 @@ impl Scrape {
                 .filter(|now| **now >= then * (1.0 - ROUNDING))
             {
                 Some(now) => *now = (*now - then).max(0.0),
-                // A user may have named a gauge. That must not spoil the other metrics.
+                // The plan may name a gauge as a counter, and a gauge can fall. Only that metric is
+                // dropped, so that it does not spoil the others.
                 None if matches!(metric, Metric::Named(_)) => drop(metrics.remove(metric)),
                 None => return None,
             }

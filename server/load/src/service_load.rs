@@ -31,7 +31,7 @@ pub struct ServiceLoad {
     pub by_name: BTreeMap<Called, Load>,
     /// The calls of `groups` by method and status, as far as callers report that.
     pub tables: BTreeMap<Called, Table>,
-    /// The samples of their responses. Only a period of a rollout has them.
+    /// The samples of the responses of each group. Only a period of a rollout has them.
     pub samples: BTreeMap<Called, Samples>,
     /// The calls to single instances. Successful ones may be missing.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
@@ -147,9 +147,10 @@ impl ServiceLoad {
         all.saturating_sub(by_name)
     }
 
-    /// The findings of `check` for the calls of one identity: of those that have any, the identity
-    /// with most faults. Otherwise the findings for the calls of all callers. Adds a sentence
-    /// about the identities that reported them to the `details` of each finding.
+    /// Runs `check` on the calls of each identity, and returns the findings of the identity that
+    /// has most faults among those with findings. If no identity has findings, runs `check` on the
+    /// calls of all callers. Adds a sentence to the `details` of each finding that says who
+    /// reported it.
     ///
     /// Reports may be false. So the reports of one identity do not change a finding that names
     /// another identity.
@@ -163,7 +164,7 @@ impl ServiceLoad {
             let faults = loads.values().map(|load| fault.rate(load).faults);
             faults.fold(0, u64::saturating_add)
         };
-        let all = self
+        let total = self
             .identities
             .values()
             .map(faults)
@@ -176,12 +177,16 @@ impl ServiceLoad {
             .filter(|(_, _, findings)| !findings.is_empty())
             .max_by_key(|(_, faults, _)| *faults);
         let (mut findings, source) = match reporter {
-            Some((identity, faults, own)) => (
-                own,
-                format!("{identity} reported {faults} of the {all} {}", fault.noun()),
+            Some((identity, faults, findings)) => (
+                findings,
+                format!(
+                    "{identity} reported {faults} of the {total} {}",
+                    fault.noun()
+                ),
             ),
-            // Without TLS there are no identities.
-            None if all == 0 => return check(&self.groups),
+            // No identity has reported a fault, as is always so without TLS. Then there is no
+            // reporter to name.
+            None if total == 0 => return check(&self.groups),
             None => (
                 check(&self.groups),
                 "Only the reports of several identities together show this".to_owned(),

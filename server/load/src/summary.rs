@@ -35,7 +35,7 @@ impl Summary {
         }
     }
 
-    /// In seconds. `None` if callers report no latency.
+    /// The mean latency, in seconds. `None` if callers report no latency.
     pub fn mean_latency(&self) -> Option<f64> {
         (self.timed_calls > 0.0).then(|| self.latency_seconds / self.timed_calls)
     }

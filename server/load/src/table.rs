@@ -18,11 +18,11 @@ pub struct Table(BTreeMap<Method, Vec<Row>>);
 /// The calls of one method that ended alike.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Row {
-    /// How they ended.
+    /// The status with which the calls ended.
     pub status: Status,
-    /// The set of their bucket, below [`BUCKET_SETS`]. `None`: they are not sticky.
+    /// The set of the calls' bucket, below [`BUCKET_SETS`]. `None` if the calls are not sticky.
     pub set: Option<u8>,
-    /// Their number, latency and size.
+    /// The number, the latency and the size of the calls.
     pub sums: Sums,
 }
 
@@ -64,7 +64,7 @@ impl Table {
         table
     }
 
-    /// Converts it for another replica.
+    /// Converts the table into messages for another replica.
     pub fn to_messages(&self) -> Vec<MethodCalls> {
         let count = |row: &Row| CallCount {
             status: row.status.number(),
@@ -100,18 +100,20 @@ impl Table {
         }
     }
 
-    /// Removes the calls of an earlier table. A row with fewer calls has begun again, and stays.
+    /// Subtracts the calls of an earlier table, and drops the rows that have not grown. A row whose
+    /// sums have fallen has begun again at 0, so it is kept as it is.
     pub fn subtract(&mut self, earlier: &Table) {
         self.retain(|method, row| {
             if let Some(old) = earlier.of(method).iter().find(|old| old.is_like(row)) {
                 let growth = row.sums.combine(old.sums, u64::wrapping_sub);
-                let all = [
+                let differences = [
                     growth.calls,
                     growth.micros,
                     growth.body_micros,
                     growth.bytes,
                 ];
-                if all.iter().all(|sum| *sum < u64::MAX / 2) {
+                // Sums wrap around, so a difference in the upper half of the range is a fall.
+                if differences.iter().all(|sum| *sum < u64::MAX / 2) {
                     row.sums = growth;
                 }
             }

@@ -18,10 +18,11 @@ use crate::table::{Sums, Table};
 /// calls of other reports.
 const CALLS_PER_REPORT_MAX: u64 = u32::MAX as u64;
 
-/// The most calls that one row adds to a period. So sums over hours do not overflow.
+/// The most calls that one row adds to a period. The limit keeps sums over hours from overflowing.
 const CALLS_PER_PERIOD_MAX: u64 = 1 << 40;
 
-/// The same for a row of the table.
+/// The most that one report adds to a row of the table, for the same reason as
+/// [`CALLS_PER_REPORT_MAX`].
 const SUMS_PER_REPORT_MAX: Sums = Sums {
     calls: CALLS_PER_REPORT_MAX,
     micros: 1 << 46,
@@ -29,7 +30,8 @@ const SUMS_PER_REPORT_MAX: Sums = Sums {
     bytes: 1 << 46,
 };
 
-/// In a larger table, a new row has only the class of its status.
+/// Once a table has this many rows, a new row keeps only the class of its status. That limits how
+/// far the table can grow.
 const EXACT_ROWS_MAX: usize = 1_000;
 
 /// Time between two marks. The earlier calls of a series are those since the older mark.
@@ -57,11 +59,11 @@ pub struct Series {
 /// The reports of one [`CHECKPOINT_INTERVAL`].
 #[derive(Debug)]
 struct Checkpoint {
-    /// The time of the first of them.
+    /// The time of the first of these reports.
     at: Duration,
-    /// The totals before them.
+    /// The totals of the series before these reports.
     before: CallTotals,
-    /// Their calls by method.
+    /// The calls of these reports, by method.
     table: Table,
 }
 
@@ -170,7 +172,7 @@ impl Series {
         first.map_or(&self.totals, |checkpoint| &checkpoint.before)
     }
 
-    /// Whether it had a report in the last five minutes.
+    /// Whether the series had a report in the last five minutes.
     pub fn is_active(&self, now: Duration) -> bool {
         self.checkpoints
             .back()
@@ -199,10 +201,10 @@ impl Series {
     /// The message, without the names of what was called.
     pub fn message(&self, now: Duration) -> LoadTotals {
         let before = self.before_window(now);
-        let [mark, _] = self.marks;
+        let [older_mark, _] = self.marks;
         LoadTotals {
-            earlier_calls: before.calls.wrapping_sub(mark.calls),
-            earlier_errors: before.errors.wrapping_sub(mark.errors),
+            earlier_calls: before.calls.wrapping_sub(older_mark.calls),
+            earlier_errors: before.errors.wrapping_sub(older_mark.errors),
             totals: Some(self.totals.clone()),
             before_window: Some(before.clone()),
             last_call_age: self
@@ -256,7 +258,16 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
     let zero = CallTotals::default();
     let later = row.totals.as_ref().unwrap_or(&zero);
 
-    let counters = |of: &CallTotals| [of.calls, of.errors, of.client_errors, of.unreachable];
+    // Totals wrap around, so they cannot be compared with `<`. A difference in the upper half of
+    // the range means that a counter has fallen, which happens when its row was begun again.
+    let counters = |totals: &CallTotals| {
+        [
+            totals.calls,
+            totals.errors,
+            totals.client_errors,
+            totals.unreachable,
+        ]
+    };
     let has_grown = |earlier: &&CallTotals| {
         let mut both = counters(later).into_iter().zip(counters(earlier));
         both.all(|(later, earlier)| later.wrapping_sub(earlier) < u64::MAX / 2)
@@ -266,8 +277,8 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
         .or(row.before_window.as_ref())
         .unwrap_or(&zero);
 
-    let growth = |of: fn(&CallTotals) -> u64| of(later).wrapping_sub(of(earlier));
-    let count = |of| growth(of).min(CALLS_PER_PERIOD_MAX);
+    let growth = |field: fn(&CallTotals) -> u64| field(later).wrapping_sub(field(earlier));
+    let count = |field| growth(field).min(CALLS_PER_PERIOD_MAX);
     let earlier_buckets = earlier.latency_buckets.iter().chain(iter::repeat(&0));
     let buckets: Vec<u32> = later
         .latency_buckets

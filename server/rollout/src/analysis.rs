@@ -42,7 +42,7 @@ const WARM_CALLS: u64 = 300;
 
 #[derive(Debug)]
 pub(crate) struct Analysis {
-    signals: Vec<Judged>,
+    signals: Vec<JudgedSignal>,
     shared: Shared,
     health: Health,
     pub(crate) metrics: Metrics,
@@ -52,13 +52,15 @@ pub(crate) struct Analysis {
     open_calls: Option<Sides<f64>>,
     /// The calls of the last interval, if only the instances have counted them.
     pub(crate) scraped: Vec<(ServiceName, GroupName, Load)>,
-    /// The group that gets calls around the weights, and its numbers.
+    /// The name of the group that gets calls which bypass the weights, and a text with their
+    /// numbers.
     bypass: Option<(String, String)>,
-    /// The latest intervals in which the canary could take no calls.
+    /// The number of intervals in a row in which the canary could take no calls.
     gone_intervals: u32,
     /// The wall clock at the last interval in which the canary had no ready instance.
     unready_at_ms: Option<u64>,
-    /// `None` before this leader has judged an interval of the step.
+    /// What the signals found in the last interval. `None` before this leader has judged an
+    /// interval of the step.
     pub(crate) findings: Option<Findings>,
     /// The strongest evidence that the canary is worse in a count.
     pub(crate) evidence: f64,
@@ -69,15 +71,17 @@ pub(crate) struct Analysis {
     pub(crate) bake: Option<CanaryAnalysis>,
 }
 
+/// A signal, with the state of its comparison for one service.
 #[derive(Debug)]
-struct Judged {
+struct JudgedSignal {
     signal: &'static Signal,
     is_ignored: bool,
-    /// `None` for the signal that [`Health`] answers.
+    /// The comparison of both releases. `None` for the signal that [`Health`] answers.
     comparison: Option<Box<dyn Comparison>>,
 }
 
-/// The state that all signals share. A new leader gets it.
+/// The state that all signals share. It is stored in the checkpoint, so that a new leader can
+/// continue.
 #[derive(Clone, PartialEq, Message)]
 struct Shared {
     #[prost(message, required, tag = "1")]
@@ -122,7 +126,7 @@ impl Analysis {
         let signals = signals_of(plan).map(|signal| {
             let settings = signal.settings(plan);
             let state = checkpoint.signals.get(signal.name);
-            Judged {
+            JudgedSignal {
                 signal,
                 is_ignored: settings.is_ignored,
                 comparison: signal.start(settings, state.map_or(&[], |state| state)),
@@ -131,6 +135,7 @@ impl Analysis {
 
         let mut shared = Shared::decode(&checkpoint.shared[..]).unwrap_or_default();
         let health = shared.health.take();
+        // Every checkpoint of an analysis has a health state. So without one, the rollout is new.
         if health.is_none() {
             shared.clock = Clock::new(before, interval_seconds(plan));
         }
@@ -193,7 +198,9 @@ impl Analysis {
         self.health.begin_step(is_step_back);
         self.metrics.begin_step();
         if step.phase >= Phase::Bake {
-            // Earlier steps can be shorter than a window, and only look for a query that fails.
+            // The windows of the queries begin anew with each step from the bake on. Earlier steps
+            // can be shorter than a window and only look for a query that fails, so their windows
+            // continue.
             self.windows = Windows::default();
         }
 
@@ -201,7 +208,9 @@ impl Analysis {
         self.shared.clock.seen = 0;
         self.findings = None;
 
-        // Streams stay open after a step back. Calls that hang must not count as such streams.
+        // Streams stay open after a step back, so the canary's open calls are measured anew, as old
+        // streams. But if its open calls were found worse, they may be calls that hang, and must
+        // not be excused as streams.
         if is_step_back && !has_answer(&self.verdict, OPEN_CALLS, SignalAnswer::Worse) {
             self.shared.old_streams = None;
         }
@@ -249,12 +258,14 @@ impl Analysis {
 
         if let Some(step) = moment.step {
             let plan = &moment.rollout.plan;
-            let before = self.notable_state();
+            let state_before = self.notable_state();
 
             let mut interval = Interval::new(load, canary);
             interval.newly_compressed = self.compression.add(&interval.sides);
             interval.answers = std::mem::take(&mut self.windows.answers);
-            let time = (moment.elapsed > 0, step::interval(plan).as_secs_f64());
+            let has_begun = moment.elapsed > 0;
+            let seconds = step::interval(plan).as_secs_f64();
+            let time = (has_begun, seconds);
             self.metrics.fill(&mut interval, load, canary, &step, time);
             self.count_opened(&mut interval, plan);
 
@@ -268,7 +279,7 @@ impl Analysis {
             let context = self.count(moment, (canary, step), &mut interval, instances, ready);
             self.health.add(&context, &interval);
             self.compare(&context, &interval, &mut findings);
-            self.must_store |= self.notable_state() != before;
+            self.must_store |= self.notable_state() != state_before;
         }
         self.findings = Some(findings);
     }
@@ -302,6 +313,8 @@ impl Analysis {
             && !instances.iter().any(|instance| instance.force_drained);
         let service = moment.registry.service(&canary.service);
         self.gone_intervals = match service.and_then(|service| service.group(&canary.group)) {
+            // A group that is being torn down does not come back, so there is no reason to wait a
+            // minute.
             Some(group) if group.retiring => u32::MAX,
             _ if is_down || instances.is_empty() => self.gone_intervals.saturating_add(1),
             _ => 0,
@@ -318,8 +331,8 @@ impl Analysis {
                 describe_time(&moment.rollout.plan, MINUTE)
             ),
         };
-        let last = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
-        if let Some(code) = last.and_then(|restart| restart.exit.code) {
+        let last_restart = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
+        if let Some(code) = last_restart.and_then(|restart| restart.exit.code) {
             message += &format!(". The last exit code was {code}");
         }
         Some(Finding::new(Cause::CanaryGone, message))
@@ -344,13 +357,16 @@ impl Analysis {
         let mut added = shared.clock.record(interval.calls());
         let sides = &mut interval.sides;
         if is_connecting {
-            // These calls went to another release, so they are no failures, and no evidence.
+            // Calls that found the canary unreachable while callers were connecting went to another
+            // release, so they are no failures. If the canary has had no call for that reason, the
+            // interval is no evidence, and adds no time to the step.
             let unreachable = std::mem::take(&mut sides.canary.load.unreachable);
             let has_missed_calls = unreachable > 0 || ready.canary.is_empty();
             if has_missed_calls && sides.canary.load.calls == 0 {
                 added = 0;
             }
         }
+        // If the plan does not require calls, each interval counts, with or without them.
         if plan.if_no_data == IfNoData::Continue || plan.ignore.iter().any(|name| name == CALLS) {
             added = 1;
         }
@@ -376,7 +392,8 @@ impl Analysis {
             .control_starts
             .remove_failures(&mut sides.control, &ready.control);
 
-        // Without any reported call, only the time shows whether the canary is warm.
+        // The canary is warm when it has had enough calls for each instance. If no call is reported
+        // and the plan allows that, the condition is dropped, and only the time decides.
         let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64
             || shared.canary_calls == 0 && plan.if_no_data == IfNoData::Continue;
         shared.clock.advance(added, moment.elapsed, is_warm);
@@ -449,6 +466,8 @@ impl Analysis {
             results.push((signal.name, assessment));
         }
 
+        // All classifications up to `NotJudged` get the same key, so those signals keep their
+        // order.
         results.sort_by_key(|(_, assessment)| {
             Reverse(assessment.classification.max(Classification::NotJudged))
         });
@@ -506,11 +525,12 @@ impl Analysis {
             });
         }
 
-        // A slow answer is better than an error.
-        let fails = findings.find(Classification::WorseCount).is_some();
-        let problem = self
-            .health
-            .worse_control(context, fails, wrong_responses, control_loss);
+        // The check of the control must know whether the canary fails calls: a slow control is
+        // still better than a canary that returns errors.
+        let canary_fails = findings.find(Classification::WorseCount).is_some();
+        let problem =
+            self.health
+                .worse_control(context, canary_fails, wrong_responses, control_loss);
         self.verdict.control_problem = problem.clone().unwrap_or_default();
         findings.worse_control = problem.map(|problem| Finding::new(Cause::ControlWorse, problem));
         findings.only_side_beyond = self.health.only_side_beyond(context);
@@ -525,8 +545,9 @@ impl Analysis {
     }
 }
 
-impl Judged {
-    /// `earlier` is the result after the interval before, in the same step.
+impl JudgedSignal {
+    /// Adds an interval to the comparison, and adjusts its answer to the plan and the phase.
+    /// `earlier` is the signal's result after the previous interval of the same step.
     fn assess(
         &mut self,
         context: &Context<'_>,
@@ -557,7 +578,8 @@ impl Judged {
             && is_count
             && context.step.phase <= Phase::Bake
         {
-            // The rollback was not possible. The proof stays valid, even if the faults have ended.
+            // This count was already proven worse, and the step still runs, so no rollback was
+            // possible. The proof stays valid, even if the faults have ended.
             assessment.classification = Classification::WorseCount;
             assessment.message = earlier.message.clone();
             assessment.metrics = earlier.metrics.clone();
@@ -571,6 +593,7 @@ impl Judged {
                 Classification::WorseMean | Classification::LastingWorseMean
             )
         {
+            // Above the bake the releases have different loads, which may explain a worse mean.
             assessment.classification = Classification::WorseUnderLoad;
         }
         assessment

@@ -16,8 +16,9 @@ pub(crate) struct Context<'a> {
     pub(crate) rollout: &'a Rollout,
     pub(crate) canary: &'a Canary,
     pub(crate) step: Step,
-    /// The instances that are registered, and those of them that are ready.
+    /// The registered instances of each release.
     pub(crate) instances: Sides<Vec<&'a Instance>>,
+    /// The registered instances that are ready.
     pub(crate) ready: Sides<Vec<&'a Instance>>,
     pub(crate) clock: Clock,
     /// All intervals of this step, also the silent ones.
@@ -31,7 +32,7 @@ pub(crate) struct Context<'a> {
     pub(crate) metrics: Sides<Release>,
     /// The failures of the canary that were left out as those of cold starts.
     pub(crate) cold_failures: u64,
-    /// The calls to the canary since the last of these.
+    /// The calls to the canary since its last failure of a cold start.
     pub(crate) calls_after_cold_failure: u64,
     /// Whether the whole service can be compared with its time before the rollout.
     pub(crate) has_baseline: bool,
@@ -64,7 +65,8 @@ pub(crate) struct ControlLoss {
     pub(crate) message: String,
 }
 
-/// The answer of a signal, in the detail that the table of moves needs. A later one is more urgent.
+/// The answer of a signal, in the detail that the table of moves needs. The variants are ordered by
+/// urgency, the most urgent one last.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Classification {
     #[default]
@@ -114,7 +116,8 @@ impl Assessment {
         }
     }
 
-    /// Appends a sentence to the message. It must begin with a lower-case letter.
+    /// Appends a sentence to the message. The sentence must begin in lower case. It is capitalized
+    /// unless it is the first one.
     pub(crate) fn remark(&mut self, sentence: &str) {
         match sentence.split_at_checked(1) {
             Some((first, rest)) if !self.message.is_empty() => {

@@ -33,7 +33,8 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
 
 /// Whether a rollout would notice that a whole service gets worse. That needs a baseline.
 pub fn watches_service(checkpoint: &RolloutCheckpoint) -> bool {
-    // The verdict of a step is empty until its first interval has ended.
+    // The verdict of a step is empty until its first interval has ended, and would then look as if
+    // the service were judged. So the verdict of the bake is checked too.
     checkpoint.services.iter().any(|service| {
         let mut verdicts = service.analysis.iter().chain(&service.bake);
         verdicts.all(|verdict| unjudged_service(verdict).is_none())

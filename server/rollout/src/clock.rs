@@ -8,7 +8,7 @@ use crate::step::{LONG_WINDOW, MINUTE};
 /// An interval is silent if it has less than this part of the usual calls.
 const CALLS_PART_MIN: f64 = 0.25;
 
-/// A gap in which fewer calls are expected may be chance.
+/// A gap without calls may be chance if fewer calls than this are expected in it.
 const MISSING_CALLS_MIN: f64 = 10.0;
 
 /// The clock of one service.
@@ -17,18 +17,19 @@ pub(crate) struct Clock {
     /// The intervals of this step that count.
     #[prost(uint32, tag = "1")]
     pub(crate) counted: u32,
-    /// The intervals since the last one that counted, and their calls.
+    /// The silent intervals since the last one that counted.
     #[prost(uint32, tag = "2")]
     pub(crate) silent: u32,
+    /// The calls in those silent intervals.
     #[prost(uint64, tag = "3")]
     pub(crate) silent_calls: u64,
     /// The mean calls of an interval. Silence lowers it slowly, because traffic can fall for good.
     #[prost(double, tag = "4")]
     pub(crate) mean_calls: f64,
-    /// The number of intervals in that mean.
+    /// The number of intervals that `mean_calls` is the mean of.
     #[prost(uint32, tag = "5")]
     weight: u32,
-    /// That mean at the last interval that counted.
+    /// The value of `mean_calls` at the last interval that counted.
     #[prost(double, tag = "6")]
     pub(crate) baseline_calls: f64,
     /// How many intervals the last one has counted for.
@@ -67,7 +68,8 @@ impl Clock {
         self.silent > 0 && (expected == 0.0 || expected >= MISSING_CALLS_MIN)
     }
 
-    /// Lets so many intervals count. No more can count than have `elapsed` in the step.
+    /// Advances the clock by `added` intervals. No more intervals can count than have `elapsed` in
+    /// the step. The warm time begins again at 0 whenever the canary is not warm.
     pub(crate) fn advance(&mut self, added: u32, elapsed: u32, is_warm: bool) {
         self.added = added;
         self.counted = self.counted.saturating_add(added).min(elapsed);
@@ -86,7 +88,9 @@ impl Clock {
             return 0;
         }
 
-        // A burst also has the calls of the silent intervals before it.
+        // Some services get their calls in bursts. A burst counts for as many intervals as its
+        // calls would usually take, but only for itself and the silent intervals of the minute
+        // before it. Otherwise the step of such a service would take many times its planned time.
         let baseline = std::mem::replace(&mut self.baseline_calls, self.mean_calls);
         let covered = if baseline > 0.0 {
             (calls as f64 / baseline).round() as u32

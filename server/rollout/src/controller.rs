@@ -56,8 +56,8 @@ pub enum Decision {
 struct Tracked {
     /// The ticks until the current interval ends.
     ticks_left: u32,
-    /// The intervals since the last move.
-    unsaved: u32,
+    /// The intervals since the last command, which stored a checkpoint.
+    unsaved_intervals: u32,
     judge: Judge,
     cursor: Cursor,
     /// Why the last teardown was refused.
@@ -71,7 +71,7 @@ impl Controller {
         Self { term, rollouts }
     }
 
-    /// The term of its leader.
+    /// The term of the leader that has created this controller.
     pub fn term(&self) -> u64 {
         self.term
     }
@@ -95,7 +95,8 @@ impl Controller {
             }
         }
 
-        // A shipped rollout and its successor have the same service. Its calls must count once.
+        // A shipped rollout and its successor have the same service. A service that is named twice
+        // would have its calls counted twice.
         services.sort_unstable();
         services.dedup();
         services
@@ -195,7 +196,8 @@ impl Controller {
                 let causes = rollout.canaries.iter().filter_map(|canary| {
                     let errors = poll.recent_errors(canary.service.as_str());
                     let cause = failed_calls.cause_of(&canary.service, errors, troubled)?;
-                    // A change of this rollout is no reason for it to wait.
+                    // A dependency that is part of this rollout is no external cause, so the
+                    // rollout must not wait for it to recover.
                     if rollout.canary(&cause.service).is_some() {
                         return None;
                     }
@@ -208,20 +210,23 @@ impl Controller {
                 judge.add(registry, rollout, &period.services, now_ms);
             }
 
-            let (mut to, finding) = judge.decide(registry, rollout);
-            if to == Move::Stay && judge.is_teardown_due(rollout) {
-                to = tear_down(registry, rollout, &mut decisions);
+            let (mut next_move, finding) = judge.decide(registry, rollout);
+            if next_move == Move::Stay && judge.is_teardown_due(rollout) {
+                next_move = tear_down(registry, rollout, &mut decisions);
             }
 
-            tracked.unsaved += 1;
+            tracked.unsaved_intervals += 1;
             let must_store = rollout.is_judged() && judge.must_store();
-            if is_news(rollout, to, &finding) || must_store || tracked.unsaved >= MINUTE {
-                tracked.unsaved = 0;
+            if is_news(rollout, next_move, &finding)
+                || must_store
+                || tracked.unsaved_intervals >= MINUTE
+            {
+                tracked.unsaved_intervals = 0;
                 decisions.push(Decision::Move(MoveRollout {
                     term: self.term,
                     id: *id,
                     from: rollout.revision,
-                    to,
+                    to: next_move,
                     finding,
                     checkpoint: tracked.checkpoint().encode_to_vec().into(),
                     at_ms: now_ms,
@@ -257,7 +262,7 @@ impl Tracked {
     fn new(rollout: &Rollout, history: &History) -> Self {
         Self {
             ticks_left: first_ticks(rollout),
-            unsaved: 0,
+            unsaved_intervals: 0,
             judge: Judge::new(rollout, history),
             cursor: Cursor::default(),
             refusal: None,
@@ -284,7 +289,8 @@ impl Tracked {
     }
 }
 
-/// The first poll only records the totals, so it is made at once.
+/// The ticks until the first poll of a step. For a judged rollout that poll only records the totals
+/// from which the first interval is counted, so it is made at once.
 fn first_ticks(rollout: &Rollout) -> u32 {
     if rollout.is_judged() {
         0
@@ -294,8 +300,8 @@ fn first_ticks(rollout: &Rollout) -> u32 {
 }
 
 /// Whether a move must not wait for the next checkpoint.
-fn is_news(rollout: &Rollout, to: Move, finding: &Finding) -> bool {
-    match to {
+fn is_news(rollout: &Rollout, next_move: Move, finding: &Finding) -> bool {
+    match next_move {
         Move::Stay => false,
         Move::Hold => {
             !matches!(rollout.state, State::Held | State::Done)
@@ -305,7 +311,8 @@ fn is_news(rollout: &Rollout, to: Move, finding: &Finding) -> bool {
     }
 }
 
-/// Adds the teardown of each control that is left.
+/// Adds the teardown of each control that is left to `decisions`. Returns `Move::EndTeardown` if no
+/// control is left, and `Move::Stay` otherwise.
 fn tear_down(registry: &Registry, rollout: &Rollout, decisions: &mut Vec<Decision>) -> Move {
     let before = decisions.len();
     for canary in &rollout.canaries {
@@ -315,8 +322,8 @@ fn tear_down(registry: &Registry, rollout: &Rollout, decisions: &mut Vec<Decisio
             .iter()
             .filter_map(|name| service?.group(name));
         // A newer group with the name of a control is another release.
-        let left = controls.filter(|group| !group.retiring && group.created < rollout.id);
-        decisions.extend(left.map(|group| Decision::TearDown {
+        let remaining = controls.filter(|group| !group.retiring && group.created < rollout.id);
+        decisions.extend(remaining.map(|group| Decision::TearDown {
             id: rollout.id,
             service: canary.service.clone(),
             group: group.name.clone(),

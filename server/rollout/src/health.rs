@@ -32,8 +32,8 @@ use crate::warm_up;
 /// The failure rate of the whole service, against its baseline.
 const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
 
-/// The service is worse if it is beyond a threshold in each quarter of the last minute, or in each
-/// of the last three minutes.
+/// A quarter of a minute, in intervals. The service is worse if it is beyond a threshold in each
+/// quarter of the last minute, or in each of the last three minutes.
 const QUARTER: u32 = MINUTE / 4;
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(crate) struct Health {
     window: Window<Period>,
 }
 
-/// What the plan says about the signals whose values the whole service has too.
+/// The plan's settings of the signals that also apply to the whole service.
 #[derive(Debug)]
 pub(crate) struct HealthSettings {
     pub(crate) failures: Settings,
@@ -52,27 +52,28 @@ pub(crate) struct HealthSettings {
     pub(crate) latency: Settings,
 }
 
-/// What a new leader gets.
+/// The part of [`Health`] that is stored in the checkpoint, so that a new leader can continue.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct State {
     #[prost(message, required, tag = "1")]
     baseline: Baseline,
     #[prost(message, required, tag = "2")]
     successes: Successes,
-    /// While the control is worse in its calls without a success: their part, and the message.
+    /// The fraction of the control's calls without a success, while the control is worse in them.
     #[prost(double, tag = "4")]
     control_faults: f64,
+    /// The message that describes `control_faults`.
     #[prost(string, tag = "5")]
     control_problem: String,
-    /// The recent calls of both releases without a success: now, and before this step if that is a
-    /// step back.
+    /// The recent calls of both releases that had no success.
     #[prost(message, required, tag = "6")]
     recent_harm: Tally,
+    /// The value of `recent_harm` when this step began, if the step is a step back.
     #[prost(message, optional, tag = "7")]
     before_step_back: Option<Tally>,
 }
 
-/// One interval.
+/// The calls of one interval, for the whole service and for each release.
 #[derive(Debug)]
 struct Period {
     all: Values,
@@ -81,7 +82,7 @@ struct Period {
     unsuccessful: Sides<Breakdown>,
 }
 
-/// The values that a baseline has too.
+/// The values that are compared with the baseline.
 #[derive(Clone, Copy, Debug, Default)]
 struct Values {
     failures: Tally,
@@ -99,7 +100,9 @@ impl Health {
     ) -> Self {
         let state = stored.unwrap_or_else(|| State {
             baseline: Baseline::from_history(before, interval_seconds(plan), SERVICE_FAILURES),
-            // The first calls of a rollout are usual ones. Those of a bake may not be.
+            // A rollout learns the usual successes from its first calls. A bake keeps weights that
+            // are already in effect, so its first calls may show harm by the canary, and it uses
+            // the history.
             successes: if plan.keeps_weights {
                 Successes::from_history(before, interval_seconds(plan))
             } else {
@@ -129,7 +132,8 @@ impl Health {
             return;
         }
 
-        // A visitor can cause any number of 429s, as of 404s. So they are no failures here.
+        // A single visitor can cause any number of 429s, just like 404s. So overload statuses do
+        // not count as faults of the whole service.
         let faults = |side, fault, settings: &Settings| {
             let is_left_out =
                 |method: &str, row: &Row| settings.ignores(method) || row.status.is_overload();
@@ -142,7 +146,8 @@ impl Health {
             let outliers = &mut self.outliers[side];
             let failures = &failed[side];
             outliers.add(failures, sample.unnamed_calls(), &context.ready[side]);
-            // A call that found its release unreachable went to the other one.
+            // A call that found its release unreachable went to the other release, so it has not
+            // failed for the service.
             let unreachable = Tally::new(1.0, 1.0) * sample.load.unreachable as f64;
             failures.all - outliers.part_of(failures) - unreachable
         });
@@ -180,7 +185,8 @@ impl Health {
 
     /// Updates what a new leader gets, after an interval has entered the window.
     fn update_state(&mut self, context: &Context<'_>) {
-        // An outage may have begun within the last minute.
+        // An outage that began within the last minute hardly shows in the mean of that minute. So
+        // the last quarter is used if it is worse.
         let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.unsuccessful(count));
         self.state.recent_harm = if quarter.mean() > minute.mean() {
             quarter
@@ -225,22 +231,20 @@ impl Health {
             return Assessment::new(Classification::NotJudged, message);
         }
 
-        let beyond = |all, part| self.describe_excess(context, all, part);
-        let lasts = |all: u32, part| {
-            if self.window.last(all).len() < all as usize {
-                return None;
-            }
-            beyond(all, part)
+        let worse = self
+            .describe_lasting_excess(context, MINUTE, QUARTER)
+            .or_else(|| self.describe_lasting_excess(context, SETTLING, MINUTE));
+        let recent_excess = || {
+            self.describe_excess(context, QUARTER, QUARTER)
+                .or_else(|| self.describe_excess(context, MINUTE, MINUTE))
         };
-        let worse = lasts(MINUTE, QUARTER).or_else(|| lasts(SETTLING, MINUTE));
-        let recently = || beyond(QUARTER, QUARTER).or_else(|| beyond(MINUTE, MINUTE));
 
         let (classification, message) = match worse {
             Some((MetricUnit::Milliseconds, slow)) if context.rollout.is_bake() => {
                 (self.slowness_in_bake(context), slow)
             }
             Some((_, worse)) => (Classification::ServiceWorse, worse),
-            None => match recently() {
+            None => match recent_excess() {
                 Some((_, message)) => (Classification::ServiceUnsettled, message),
                 None => (Classification::Passes, String::new()),
             },
@@ -276,7 +280,8 @@ impl Health {
     /// The release that was beyond the thresholds of the baseline throughout the last minute, if
     /// the other one had calls and was within them.
     pub(crate) fn only_side_beyond(&self, context: &Context<'_>) -> Option<Side> {
-        // The first minute after a step back cannot be compared.
+        // The first minute after a step back still has calls from the earlier shares. So the
+        // comparison waits until the last minute is free of them.
         let is_comparable =
             context.rollout.stepped_back_from.is_none() || context.elapsed >= 2 * MINUTE;
         if !is_comparable {
@@ -332,6 +337,19 @@ impl Health {
             }
             _ => Classification::WorseMean,
         }
+    }
+
+    /// Like [`Self::describe_excess`], but `None` until the window has `count` intervals.
+    fn describe_lasting_excess(
+        &self,
+        context: &Context<'_>,
+        count: u32,
+        length: u32,
+    ) -> Option<(MetricUnit, String)> {
+        if self.window.last(count).len() < count as usize {
+            return None;
+        }
+        self.describe_excess(context, count, length)
     }
 
     /// Describes a value that is beyond its threshold in the last `count` intervals, and in each
@@ -435,7 +453,8 @@ impl Health {
         quarters.filter(|quarter| quarter.failures.calls > 0.0)
     }
 
-    /// `None` before this step has had a whole minute.
+    /// The values of each release in the last minute. `None` before this step has had a whole
+    /// minute.
     fn last_minute(&self) -> Option<Sides<Values>> {
         let minute = self.window.last(MINUTE);
         let sum = |side| Values::sum(minute.clone().map(|period| period.sides[side]));
@@ -444,8 +463,8 @@ impl Health {
 }
 
 impl Values {
-    fn sum(all: impl Iterator<Item = Values>) -> Values {
-        all.fold(Values::default(), |sum, values| Values {
+    fn sum(parts: impl Iterator<Item = Values>) -> Values {
+        parts.fold(Values::default(), |sum, values| Values {
             failures: sum.failures + values.failures,
             latency: sum.latency + values.latency,
         })

@@ -20,6 +20,9 @@ use crate::queries::Answer;
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Breakdown, Tally, instance_part};
 
+/// An estimate assumes at least this coverage, so that it never divides by zero.
+const COVERAGE_MIN: f64 = 0.001;
+
 /// The calls to one service in one interval.
 #[derive(Debug, Default)]
 pub(crate) struct Interval {
@@ -40,7 +43,8 @@ pub(crate) struct Interval {
 pub(crate) enum Origin {
     #[default]
     Callers,
-    /// Callers count calls and failures, as gRPC clients do. The table is that of the instances.
+    /// Callers count calls and failures, as gRPC clients do. The table of methods comes from the
+    /// instances.
     Both,
     Instances,
 }
@@ -49,10 +53,11 @@ pub(crate) enum Origin {
 #[derive(Debug, Default)]
 pub(crate) struct Sample {
     pub(crate) load: Load,
-    /// Only some callers report it.
+    /// The calls by method and status. Only some callers report this table.
     pub(crate) table: Table,
     pub(crate) samples: Samples,
-    /// Successful calls may be missing.
+    /// The calls to each instance. Callers may not name the instance of a successful call, so such
+    /// calls can be missing.
     pub(crate) instances: BTreeMap<InstanceId, Load>,
     /// The calls of each caller that reported faults. Empty without TLS.
     pub(crate) identities: Vec<(String, Load)>,
@@ -79,9 +84,9 @@ pub(crate) fn faults_of(row: &Row, fault: Fault) -> Tally {
 /// The calls that these groups have made, by the called service.
 fn outgoing_calls(service: &ServiceLoad, groups: &[GroupName]) -> BTreeMap<ServiceName, Calls> {
     let mut sums = BTreeMap::<ServiceName, Calls>::new();
-    for ((group, called), calls) in &service.outgoing {
+    for ((group, callee), calls) in &service.outgoing {
         if groups.contains(group) {
-            let sum = sums.entry(called.clone()).or_default();
+            let sum = sums.entry(callee.clone()).or_default();
             *sum = sum.merge(*calls);
         }
     }
@@ -98,7 +103,8 @@ impl Interval {
         }
     }
 
-    /// Takes what the instances have counted. What only callers can see stays.
+    /// Replaces the callers' counts with those of the instances. Data that only callers can see,
+    /// such as samples of responses, is kept.
     pub(crate) fn use_served(&mut self, origin: Origin, mut served: Sides<Sample>) {
         self.origin = origin;
         for side in Side::BOTH {
@@ -144,7 +150,8 @@ impl Interval {
 impl Sample {
     /// Adds the calls that an instance has counted.
     pub(crate) fn add_served(&mut self, instance: &InstanceId, calls: &Table) {
-        // The label "3xx" includes 304, which is a success.
+        // An exporter's label "3xx" includes 304, which is a success. The statuses cannot be told
+        // apart, so all of them count as 304.
         let mut calls = calls.clone();
         calls.retain(|_, row| {
             if row.status == Status::REDIRECT {
@@ -191,7 +198,8 @@ impl Sample {
             return faults;
         }
 
-        // Callers do not report the methods of each instance, so all instances lose the same part.
+        // Callers do not report the methods of each instance, so it is unknown which instances had
+        // the rows that were left out. Each instance loses the same fraction as the whole release.
         let kept_faults = faults.all.total / all.total.max(1.0);
         let kept_calls = faults.all.calls / all.calls.max(1.0);
         for (id, load) in &self.instances {
@@ -205,7 +213,7 @@ impl Sample {
     /// Scales the calls of the scraped instances up to all instances of the release.
     fn estimate_whole_load(&self) -> Load {
         let load = &self.load;
-        let factor = 1.0 / self.coverage.max(0.001);
+        let factor = 1.0 / self.coverage.max(COVERAGE_MIN);
         let scale = |count: u64| (count as f64 * factor).round() as u64;
         let latency = Duration::try_from_secs_f64(load.latency_total.as_secs_f64() * factor);
         Load {
@@ -235,8 +243,8 @@ impl Sample {
             ..Self::default()
         };
         for group in groups {
-            let called = Some(group.clone());
-            let load = service.groups.get(&called).copied();
+            let key = Some(group.clone());
+            let load = service.groups.get(&key).copied();
             sample.load = sample.load.merge(load.unwrap_or_default());
 
             let instances = service.instances.get(group).into_iter().flatten();
@@ -244,16 +252,16 @@ impl Sample {
                 .instances
                 .extend(instances.map(|(id, load)| (id.clone(), *load)));
 
-            if let Some(table) = service.tables.get(&called) {
+            if let Some(table) = service.tables.get(&key) {
                 sample.table.merge(table);
             }
-            if let Some(samples) = service.samples.get(&called) {
+            if let Some(samples) = service.samples.get(&key) {
                 sample.samples.merge(samples);
             }
             for (name, loads) in &service.identities {
                 sample
                     .identities
-                    .extend(loads.get(&called).map(|load| (name.clone(), *load)));
+                    .extend(loads.get(&key).map(|load| (name.clone(), *load)));
             }
         }
         sample

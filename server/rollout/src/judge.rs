@@ -30,8 +30,8 @@ use crate::step::{self, LONG_WINDOW, MINUTE, Phase, Step, TREND, WAIT_MAX};
 /// How long a rollout can step back after it has shipped.
 const STEP_BACK_SECONDS: u32 = 3_600;
 
-/// A step that waits for more calls is not held before its service has had so many, or before the
-/// step has lasted so many times as long as the bake.
+/// A step that waits for more calls is not held until its service has had `COLLECTED_CALLS` calls,
+/// or the step has lasted `COLLECTING_BAKES` times as long as the bake.
 const COLLECTED_CALLS: u64 = 4_000;
 const COLLECTING_BAKES: u32 = 12;
 
@@ -46,11 +46,17 @@ pub struct Judge {
     /// Whether polling callers still use an older route. Calls are judged meanwhile, but the time
     /// of a step does not begin.
     pub(crate) awaits_callers: bool,
-    /// The dependency that likely causes the failures of a service, and the intervals since it has
-    /// last failed.
-    dependency: Option<(Dependency, u32)>,
+    /// The dependency that likely causes the failures of a service, now or a short time ago.
+    dependency: Option<SuspectedDependency>,
     /// Whether a dependency has made the service worse, and the service is not yet healthy again.
     is_in_outage: bool,
+}
+
+#[derive(Debug)]
+struct SuspectedDependency {
+    dependency: Dependency,
+    /// The intervals since the dependency was last found to be the likely cause.
+    age: u32,
 }
 
 impl Judge {
@@ -75,7 +81,8 @@ impl Judge {
         judge
     }
 
-    /// Begins the current step of the rollout, if it is a new one. Returns whether it is.
+    /// Begins the current step of the rollout, unless that step has already begun. Returns whether
+    /// a new step has begun.
     pub fn follow(&mut self, rollout: &Rollout) -> bool {
         let Some(index) = rollout.position() else {
             return false;
@@ -138,6 +145,7 @@ impl Judge {
             .iter()
             .map(|service| service.evidence)
             .fold(0.0, f64::max);
+        // Evidence grows by factors, so its way to the threshold is shown on a logarithmic scale.
         self.state.evidence_percent =
             (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
 
@@ -148,18 +156,19 @@ impl Judge {
     /// interval. A service stays worse than its baseline for some time after its failures have
     /// ended, so a dependency that has recovered is remembered for that time.
     pub(crate) fn set_dependency(&mut self, found: Option<Dependency>) {
-        let earlier = self
-            .dependency
-            .take()
-            .map(|(cause, age)| (cause, age + 1))
-            .filter(|(_, age)| *age <= TREND);
-        let found = found.map(|cause| (cause, 0));
+        let mut earlier = self.dependency.take();
+        if let Some(earlier) = &mut earlier {
+            earlier.age += 1;
+        }
+        let earlier = earlier.filter(|earlier| earlier.age <= TREND);
+        let found = found.map(|dependency| SuspectedDependency { dependency, age: 0 });
 
-        // A dependency with a recent change is preferred, and otherwise the newer finding.
+        // A dependency with a recent change is preferred. In a tie, `max_by_key` returns the last
+        // item, which is the newer finding.
         self.dependency = earlier
             .into_iter()
             .chain(found)
-            .max_by_key(|(cause, _)| cause.change.is_some());
+            .max_by_key(|suspect| suspect.dependency.change.is_some());
     }
 
     /// The calls of the last interval that only the instances have counted.
@@ -246,7 +255,8 @@ impl Judge {
             return stay;
         }
 
-        // A new leader does not know yet whether the control is worse.
+        // A service has no findings until this leader has judged an interval of the step. Until
+        // then the leader does not know whether the control is worse, so any move could do harm.
         let has_findings = self
             .services
             .iter()
@@ -262,8 +272,9 @@ impl Judge {
             return (Move::Finalize, finding);
         }
 
-        // The change to a hold tells people why. A rollout that is paused or held already makes no
-        // such change when its canary begins to fail.
+        // People learn why a rollout is held from its change to the state `Held`. A rollout that is
+        // already paused or held makes no such change when its canary begins to fail. So it sends a
+        // warning instead, and only once.
         if action == Action::Hold
             && self.has_worse_canary()
             && !std::mem::replace(&mut self.state.has_warned_of_canary, true)
@@ -272,6 +283,8 @@ impl Judge {
             return (Move::Warn, finding);
         }
 
+        // Only the time after the planned end of the step counts as waiting, and so leads to a
+        // hold.
         let is_collecting = finding.cause == Cause::Analysis && self.is_collecting_calls(rollout);
         let is_late = self.is_late(rollout) && !is_collecting;
         if waits && is_late && rollout.state != State::Paused {
@@ -296,6 +309,8 @@ impl Judge {
         match action {
             Action::EndBake(Move::Pass) => (Move::Pass, self.passed_bake(rollout)),
             Action::EndBake(verdict) => (verdict, finding),
+            // The order of the arms matters. A bake makes no move but its verdict, and a paused
+            // rollout makes no move but a rollback.
             _ if rollout.is_bake() => stay,
             Action::RollBack => (Move::RollBack, finding),
             _ if is_paused => stay,
@@ -326,7 +341,8 @@ impl Judge {
                 (Move::Warn, worse_control.unwrap_or_else(earlier))
             }
             Action::Hold => (Move::Hold, finding),
-            // A new leader cannot know yet whether the cause of a hold has ended.
+            // A hold ends only when the windows are full. A new leader begins with empty windows,
+            // in which nothing looks wrong even if the cause of the hold has not ended.
             Action::Run if rollout.state == State::Held && self.has_full_windows(rollout) => {
                 self.state.waited_intervals = 0;
                 (Move::Continue, Finding::default())
@@ -373,7 +389,7 @@ impl Judge {
 
     /// Counts for how long the states have lasted that the table of moves waits for.
     fn count_times(&mut self, rollout: &Rollout) {
-        let has = |wanted: &[Classification]| {
+        let any_signal_is = |wanted: &[Classification]| {
             self.classifications()
                 .any(|classification| wanted.contains(&classification))
         };
@@ -381,18 +397,20 @@ impl Judge {
             .services
             .iter()
             .any(|service| service.clock().silent > 0);
-        let is_healthy = !has(&[
+        let is_healthy = !any_signal_is(&[
             Classification::ServiceWorse,
             Classification::ServiceUnsettled,
             Classification::Suspected,
         ]);
-        let is_worse = has(&[Classification::WorseMean, Classification::LastingWorseMean]);
-        let is_inconclusive = has(&[Classification::Inconclusive]);
-        let is_suspected = has(&[Classification::Suspected]);
+        let is_worse =
+            any_signal_is(&[Classification::WorseMean, Classification::LastingWorseMean]);
+        let is_inconclusive = any_signal_is(&[Classification::Inconclusive]);
+        let is_suspected = any_signal_is(&[Classification::Suspected]);
         let waits_for_dependency =
-            self.dependency.is_some() && has(&[Classification::ServiceWorse]);
+            self.dependency.is_some() && any_signal_is(&[Classification::ServiceWorse]);
 
-        // A query can be worse although no caller reports its calls.
+        // A query can be worse although no caller reports calls. If the plan holds the rollout
+        // without data, such intervals do not count towards a rollback.
         let lacks_calls = is_silent && rollout.plan.if_no_data == IfNoData::Hold;
         let state = &mut self.state;
         if is_worse {
@@ -414,6 +432,7 @@ impl Judge {
         }
 
         state.dependency_intervals += u32::from(waits_for_dependency);
+        // After a long healthy time, earlier trouble no longer counts against the rollout.
         if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back {
             state.steps_back = 0;
             state.dependency_intervals = 0;
@@ -423,6 +442,7 @@ impl Judge {
         // afterwards, as it does after a step back.
         self.is_in_outage |= waits_for_dependency;
         if is_healthy && std::mem::take(&mut self.is_in_outage) && rollout.is_live() {
+            // Without a step, `follow` takes the current step for a new one.
             state.step = None;
             self.follow(rollout);
         }
@@ -433,7 +453,7 @@ impl Judge {
         let obstacle = |action| find_obstacle(registry, rollout, action);
         let state = &self.state;
         let step = self.step(rollout);
-        let needed = step.map_or(0, |step| step.intervals);
+        let needed_intervals = step.map_or(0, |step| step.intervals);
         let has_seen_a_minute = self
             .services
             .iter()
@@ -453,10 +473,11 @@ impl Judge {
                 .flat_map(|service| &service.findings)
                 .collect(),
             is_late: self.is_late(rollout),
-            is_complete: self.counted_intervals() >= needed && self.has_full_windows(rollout),
+            is_complete: self.counted_intervals() >= needed_intervals
+                && self.has_full_windows(rollout),
             has_seen_a_minute,
             awaits_callers: !self.has_begun() && rollout.is_live(),
-            dependency: self.dependency.as_ref().map(|(cause, _)| cause),
+            dependency: self.dependency.as_ref().map(|suspect| &suspect.dependency),
             past: state,
             unjudged_service: self
                 .services
@@ -468,8 +489,9 @@ impl Judge {
         (moves::decide(&situation), situation.worse_control())
     }
 
-    /// Whether a rollout that has shipped is judged no more. The finding has a cause if its time
-    /// ends while it `waits_for` something. An operator must then decide about the controls.
+    /// Returns a finding if the analysis of a rollout that is no longer live ends now. If the time
+    /// of the analysis ends while the rollout `waits_for` something, that is the finding, and an
+    /// operator must decide about the controls. Otherwise the finding is empty.
     fn end_of_analysis(
         &self,
         registry: &Registry,
@@ -497,6 +519,7 @@ impl Judge {
         }
     }
 
+    /// Whether the planned time of the step has elapsed.
     fn is_late(&self, rollout: &Rollout) -> bool {
         self.state.elapsed_intervals >= self.step(rollout).map_or(0, |step| step.intervals)
     }
@@ -510,12 +533,15 @@ impl Judge {
             calls < COLLECTED_CALLS && !service.clock().lacks_calls()
         };
 
-        // A script has said how long it wants to wait for its bake.
+        // A bake gets no extra time, because the script that started it has said how long it wants
+        // to wait.
         !rollout.is_bake()
             && self.state.elapsed_intervals < limit
             && self.services.iter().any(is_collecting)
     }
 
+    /// Whether the time of the step runs. It begins when all polling callers use the step's
+    /// weights, and does not stop again.
     fn has_begun(&self) -> bool {
         self.state.elapsed_intervals > 0 || !self.awaits_callers
     }
@@ -596,9 +622,8 @@ fn find_obstacle(registry: &Registry, rollout: &Rollout, action: Action) -> Opti
     let refusal = match action {
         Action::Advance => return registry.check_next_step(rollout).err(),
         Action::Return => {
-            return registry
-                .check_step(rollout, rollout.stepped_back_from?)
-                .err();
+            let step = rollout.stepped_back_from?;
+            return registry.check_step(rollout, step).err();
         }
         Action::StepBack => registry.check_step_back(rollout).err(),
         _ => registry.check_roll_back(rollout).err(),

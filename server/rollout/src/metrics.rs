@@ -28,8 +28,9 @@ use crate::interval::{Interval, Origin, Sample, groups};
 use crate::sides::{Side, Sides};
 use crate::step::{MINUTE, Step};
 
-/// Callers see more than servers. So their reports count if they have this part of the served
-/// calls, or so many calls in an interval. That is enough for the proof of a default bake.
+/// Callers see failures that servers cannot see, so their reports are preferred. The reports are
+/// used if they have `REPORTED_PART_MIN` of the served calls, or `REPORTED_CALLS_MIN` calls in each
+/// interval. That many calls are enough for the proof of a default bake.
 const REPORTED_PART_MIN: f64 = 0.25;
 const REPORTED_CALLS_MIN: f64 = 10.0;
 
@@ -46,7 +47,8 @@ pub struct ScrapeTarget {
     pub instance: Arc<Instance>,
     /// The counters of the plan.
     pub counters: Vec<Selector>,
-    /// Whether its last scrape was slow or large. It must not delay the others.
+    /// Whether the last scrape of the instance was slow or large. Such a scrape must not delay the
+    /// others.
     pub is_costly: bool,
 }
 
@@ -63,11 +65,13 @@ pub(crate) struct Metrics {
 /// The calls to one release in some intervals.
 #[derive(Debug, Default)]
 struct Traffic {
-    /// The calls that the scraped instances have served, and the sum of their scraped seconds.
+    /// The calls that the scraped instances have served.
     served: Table,
+    /// The time that the scrapes cover, summed over the instances.
     seconds: f64,
-    /// The attempts that callers have reported: all of them, and those with a method.
+    /// All attempts that callers have reported.
     reported: f64,
+    /// The reported attempts that name a method.
     with_methods: f64,
     /// The highest weight, from 0 to 1.
     share: f64,
@@ -112,6 +116,8 @@ impl Metrics {
             self.ready[side] = ready.len();
 
             ready.retain(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some());
+            // Instances that were chosen before come first (`false` sorts before `true`), so that
+            // they stay among those that are taken, and their series continue.
             ready.sort_by_key(|instance| {
                 !self
                     .instances
@@ -143,7 +149,8 @@ impl Metrics {
                 .instances
                 .entry(instance.id().clone())
                 .or_insert_with(|| Scraped::new(side));
-            if !std::mem::replace(&mut known.is_pending, true) {
+            if !known.is_pending {
+                known.is_pending = true;
                 targets.push(ScrapeTarget {
                     rollout: rollout.id,
                     service: index,
@@ -169,9 +176,9 @@ impl Metrics {
         }
     }
 
-    /// Ends an interval. Puts the calls of the instances where callers report none. The two are
-    /// never added. `has_begun`: all callers use the weights of this step. `seconds` is the length
-    /// of the interval.
+    /// Ends an interval. If callers report too few calls, the calls that the instances have counted
+    /// take their place. The two counts are never added. `has_begun` says whether all callers use
+    /// the weights of this step, and `seconds` is the length of the interval.
     pub(crate) fn fill(
         &mut self,
         interval: &mut Interval,
@@ -190,7 +197,8 @@ impl Metrics {
         let mut traffic =
             Sides::from_fn(|side| Traffic::reported(load, groups(canary)[side], shares[side]));
         if !has_begun && let Some(before) = self.last_minute.iter().last() {
-            // Some callers still use the earlier weights.
+            // Some callers still use the earlier weights, so a release may get the higher of its
+            // two shares.
             for side in Side::BOTH {
                 traffic[side].share = traffic[side].share.max(before[side].share);
             }
@@ -198,11 +206,11 @@ impl Metrics {
 
         let mut served = Sides::<Sample>::default();
         for (id, known) in &mut self.instances {
-            let of_release = &mut traffic[known.side];
+            let release_traffic = &mut traffic[known.side];
             let ready = self.ready[known.side].max(1) as f64;
-            let (calls, covered) = known.end_interval(of_release.reported / ready);
-            of_release.served.merge(&calls);
-            of_release.seconds += covered;
+            let (calls, covered) = known.end_interval(release_traffic.reported / ready);
+            release_traffic.served.merge(&calls);
+            release_traffic.seconds += covered;
             served[known.side].coverage += covered / seconds / ready;
             served[known.side].add_served(id, &calls);
         }
@@ -213,30 +221,34 @@ impl Metrics {
     /// Puts the `served` calls into the interval, if callers have reported too few calls or too few
     /// methods in the last minute.
     fn use_served_if_unreported(&self, interval: &mut Interval, mut served: Sides<Sample>) {
-        // A new canary may have no series of calls before its first call.
-        let has = |side, is_usable: fn(&Scraped) -> bool| {
+        // A new canary may have no series of calls before its first call. So the canary only has to
+        // answer scrapes, while the control must count calls.
+        let any_instance = |side, is_usable: fn(&Scraped) -> bool| {
             self.instances
                 .values()
                 .any(|known| known.side == side && is_usable(known))
         };
-        if !has(Side::Canary, Scraped::has_answered) || !has(Side::Control, Scraped::counts_calls) {
+        if !any_instance(Side::Canary, Scraped::has_answered)
+            || !any_instance(Side::Control, Scraped::counts_calls)
+        {
             return;
         }
 
         let minute = self.traffic(0);
-        let mut all = 0.0;
+        let mut served_calls = 0.0;
         for side in Side::BOTH {
             let traffic = &minute[side];
             if probes::may_be_most(&traffic.served, traffic.seconds) {
                 served[side] = Sample::default();
             } else {
-                all += traffic.served.calls() as f64 * self.scale(side);
+                served_calls += traffic.served.calls() as f64 * self.scale(side);
             }
         }
 
-        let enough = (REPORTED_PART_MIN * all)
+        let enough = (REPORTED_PART_MIN * served_calls)
             .min(REPORTED_CALLS_MIN * self.last_minute.iter().len() as f64);
-        let lacks = |of: fn(&Traffic) -> f64| of(&minute.canary) + of(&minute.control) < enough;
+        let lacks =
+            |count: fn(&Traffic) -> f64| count(&minute.canary) + count(&minute.control) < enough;
         if lacks(|traffic| traffic.reported) {
             interval.use_served(Origin::Instances, served);
         } else if lacks(|traffic| traffic.with_methods) {
@@ -255,7 +267,8 @@ impl Metrics {
         })
     }
 
-    /// The last minute, without the calls of its first intervals.
+    /// Sums up the last minute, without the calls of its first `skipped` intervals. The share is
+    /// the highest of the whole minute.
     fn traffic(&self, skipped: usize) -> Sides<Traffic> {
         Sides::from_fn(|side| {
             let mut sum = Traffic::default();
@@ -288,18 +301,19 @@ impl Traffic {
             share,
             ..Traffic::default()
         };
-        for called in groups.iter().cloned().map(Some) {
+        for group in groups.iter().cloned().map(Some) {
             let [by_weight, by_name] = [&load.groups, &load.by_name]
-                .map(|loads| loads.get(&called).copied().unwrap_or_default());
-            let all = by_weight.merge(by_name);
+                .map(|loads| loads.get(&group).copied().unwrap_or_default());
+            let total = by_weight.merge(by_name);
 
-            // Calls by rule are served too. They must not make the reports look incomplete.
+            // The instances also serve the calls that a rule sends to their group. Those calls are
+            // added here, or the reports would look incomplete beside the served calls.
             traffic.with_methods += load
                 .tables
-                .get(&called)
+                .get(&group)
                 .map_or(0.0, |table| table.calls() as f64)
                 + by_name.latencies.calls() as f64;
-            traffic.reported += (all.calls + all.fallback_calls + all.cancelled) as f64;
+            traffic.reported += (total.calls + total.fallback_calls + total.cancelled) as f64;
         }
         traffic
     }

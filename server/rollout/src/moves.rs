@@ -32,6 +32,7 @@ pub(crate) const TRIAL: &str =
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     pub(crate) signals: Vec<(Classification, Finding)>,
+    /// The finding that the control is the worse release, so that a rollback would do harm.
     pub(crate) worse_control: Option<Finding>,
     /// The release that is beyond the thresholds of the baseline while the other one is not.
     pub(crate) only_side_beyond: Option<Side>,
@@ -74,10 +75,10 @@ pub(crate) struct Situation<'a> {
 /// What a rollout does next.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Action {
-    /// The time of the step is not over, and no signal objects to it.
+    /// The time of the step is not over, and no signal objects to going on.
     Run,
-    /// The step waits. It is held when it has waited for more than so many intervals after its
-    /// planned time.
+    /// The step waits. The number is a limit in intervals: a step that has waited for longer after
+    /// its planned time is held.
     Wait(u32),
     Hold,
     Advance,
@@ -101,6 +102,8 @@ pub(crate) fn decide(situation: &Situation<'_>) -> Decided {
     }
 
     let (mut action, finding) = restrict(situation, table(situation));
+
+    // A wait becomes a hold when it exceeds its limit. A rollout that is already held stays held.
     let rollout = situation.rollout;
     if let Action::Wait(limit) = action
         && (situation.past.waited_intervals > limit || rollout.state == State::Held)
@@ -108,6 +111,8 @@ pub(crate) fn decide(situation: &Situation<'_>) -> Decided {
         action = Action::Hold;
     }
 
+    // The plan can ask for a rollback instead of a hold. If the rollback is restricted too, the
+    // hold remains.
     if action == Action::Hold && situation.prefers_rollback_to_hold() {
         let (restricted, reason) = restrict(situation, (Action::RollBack, finding.clone()));
         if restricted == Action::RollBack {
@@ -174,8 +179,9 @@ fn canary_is_worse_in_count(situation: &Situation<'_>) -> Option<Decided> {
     }
 }
 
-/// Row 3: the canary is worse, but its load or its cold start may explain that. It gets the same
-/// load as the control again, or may warm up for some minutes.
+/// Row 3: the canary is worse in a mean, but its load or its cold start may explain that. For the
+/// load, a step back gives the canary the same load as the control again. For the cold start, the
+/// step waits some minutes before it rolls back.
 fn canary_is_worse_in_mean(situation: &Situation<'_>) -> Option<Decided> {
     if let Some(worse) = situation.find(Classification::WorseUnderLoad) {
         return Some((Action::StepBack, worse));
@@ -202,7 +208,9 @@ fn service_is_worse(situation: &Situation<'_>) -> Option<Decided> {
         worse = add_sentences(worse, &dependency.describe());
     }
 
-    // Above the bake, a shipped release goes lower only if its control does well there.
+    // A shipped release that has stepped back and is still above the share of the bake goes lower
+    // only if the canary alone is beyond the thresholds. Otherwise nothing shows that the control
+    // would do better with more calls.
     let is_canary_alone = situation
         .services
         .iter()
@@ -220,7 +228,9 @@ fn service_is_worse(situation: &Situation<'_>) -> Option<Decided> {
         return Some((Action::Wait(WAIT_MAX), add_sentences(worse, sentence)));
     }
 
-    // For some time, a dependency that fails after a change of its own is the more likely cause.
+    // A dependency that began to fail after its own change is a more likely cause than the canary.
+    // So the rollout waits for a limited time before it steps back, unless only the canary is
+    // beyond the thresholds.
     let has_dependency_changed = situation
         .dependency
         .is_some_and(|dependency| dependency.change.is_some());
@@ -248,7 +258,8 @@ fn stepped_back_too_often(situation: &Situation<'_>) -> Option<Decided> {
     Some((Action::Hold, add_sentences(reason, &sentence)))
 }
 
-/// Row 5: a suspicion cannot be settled. The rollout is held at its first step.
+/// Row 5: the canary is suspected, but not proven worse. The step first waits. If the suspicion
+/// lasts, the rollout steps back where it may, and is held otherwise.
 fn canary_is_suspected(situation: &Situation<'_>) -> Option<Decided> {
     let rollout = situation.rollout;
     let suspicion = situation.find(Classification::Suspected)?;
@@ -336,40 +347,47 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
         Action::RollBack | Action::TryRollBack => "is not rolled back",
     };
 
-    // An outage of the whole service often ends by itself.
+    // This is the action if the rollout cannot move back. An outage of the whole service often ends
+    // by itself, so a live rollout waits for that before it is held.
     let in_place = if finding.cause == Cause::ServiceWorse && situation.rollout.is_live() {
         Action::Wait(WAIT_MAX)
     } else {
         Action::Hold
     };
 
-    // A control that has shrunk may fail more calls than the canary does. A trial would end a
-    // pause.
+    // A control that has lost capacity may fail more calls than the canary does, so the rollback is
+    // first tried at the first step. A paused rollout makes no trial, because the trial would end
+    // the pause.
     let needs_trial = action == Action::RollBack
         && !situation.has_full_controls
         && finding.cause != Cause::CanaryGone
         && situation.rollout.step > Some(0)
         && situation.rollout.state != State::Paused;
 
-    let (instead, reason) = if let Some(control) = situation.worse_control() {
-        (in_place, control.message)
-    } else if past.is_way_back_broken && (action == Action::StepBack || needs_trial) {
-        (
-            in_place,
-            "the control was worse in an earlier step back".to_owned(),
-        )
-    } else if plan.report_only {
-        (Action::Hold, "of --report-only".to_owned())
-    } else if let Some(obstacle) = (situation.obstacle)(action) {
-        (Action::Hold, obstacle.message)
-    } else if needs_trial {
-        return (Action::TryRollBack, finding);
-    } else {
-        return (action, finding);
+    let refuse = |instead: Action, finding: Finding, reason: &str| -> Decided {
+        let sentence = format!("It {verb}, because {reason}");
+        (instead, add_sentences(finding, &sentence))
     };
 
-    let sentence = format!("It {verb}, because {reason}");
-    (instead, add_sentences(finding, &sentence))
+    if let Some(control) = situation.worse_control() {
+        return refuse(in_place, finding, &control.message);
+    }
+    if past.is_way_back_broken && (action == Action::StepBack || needs_trial) {
+        let reason = "the control was worse in an earlier step back";
+        return refuse(in_place, finding, reason);
+    }
+    if plan.report_only {
+        return refuse(Action::Hold, finding, "of --report-only");
+    }
+    if let Some(obstacle) = (situation.obstacle)(action) {
+        return refuse(Action::Hold, finding, &obstacle.message);
+    }
+
+    if needs_trial {
+        (Action::TryRollBack, finding)
+    } else {
+        (action, finding)
+    }
 }
 
 /// Adds sentences to a finding. Two findings can share a sentence, and it is said only once.
@@ -400,7 +418,8 @@ impl Findings {
             .map(|(_, finding)| finding.clone())
     }
 
-    /// Whether only the control makes the service worse. Going on then ends the harm.
+    /// Whether only the control makes the service worse. Giving more calls to the canary then ends
+    /// the harm.
     fn is_control_the_cause(&self) -> bool {
         self.worse_control.is_some() && self.only_side_beyond == Some(Side::Control)
     }

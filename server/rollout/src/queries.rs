@@ -52,7 +52,7 @@ pub(crate) struct Answer {
     pub(crate) values: Result<Sides<f64>, Problem>,
 }
 
-/// Why a window has no values. Each has the end of a sentence about the query.
+/// Why a window has no values. The text completes a sentence whose subject is the query.
 #[derive(Clone, Debug)]
 pub(crate) enum Problem {
     Failed(String),
@@ -62,10 +62,18 @@ pub(crate) enum Problem {
 /// The windows of the queries of one service. Each begins where the last one has ended.
 #[derive(Debug, Default)]
 pub(crate) struct Windows {
-    /// The start of the first window, and that of the current one.
-    starts_ms: BTreeMap<String, (u64, u64)>,
+    /// The starts of the windows of each query, by the name of the query.
+    starts: BTreeMap<String, Starts>,
     /// The answers that no interval has had yet.
     pub(crate) answers: Vec<Answer>,
+}
+
+#[derive(Debug)]
+struct Starts {
+    /// The start of the first window. An answer for an earlier window is from an earlier step.
+    first_ms: u64,
+    /// The start of the current window.
+    current_ms: u64,
 }
 
 /// Checks that a replica with these queries can run those of a plan.
@@ -146,13 +154,13 @@ impl Query {
 }
 
 impl Windows {
-    /// Ends the current window of a query if its time is over. `place` is the rollout, and the
-    /// index of the service in it.
+    /// Ends the current window of a query if its time is over, and returns the requests for that
+    /// window. `service_index` is the position of the service in the rollout.
     pub(crate) fn due(
         &mut self,
         (name, query): (&str, Option<&Query>),
         (service, groups): (&ServiceName, Sides<&GroupName>),
-        place: (Revision, usize),
+        (rollout, service_index): (Revision, usize),
         now_ms: u64,
     ) -> Option<QueryTarget> {
         let Some(query) = query else {
@@ -165,29 +173,34 @@ impl Windows {
             return None;
         };
 
-        let starts = self.starts_ms.entry(name.to_owned());
-        let (_, start_ms) = starts.or_insert((now_ms, now_ms));
-        let is_over = now_ms >= *start_ms + 1_000 * query.window_seconds;
-        is_over.then(|| QueryTarget {
-            requests: [groups.canary, groups.control].map(|group| {
-                (
-                    group.clone(),
-                    query.fill_in(service.as_str(), group.as_str()),
-                )
-            }),
+        let starts = self.starts.entry(name.to_owned()).or_insert(Starts {
+            first_ms: now_ms,
+            current_ms: now_ms,
+        });
+        if now_ms < starts.current_ms + 1_000 * query.window_seconds {
+            return None;
+        }
+
+        let began_ms = std::mem::replace(&mut starts.current_ms, now_ms);
+        let requests = [groups.canary, groups.control].map(|group| {
+            let promql = query.fill_in(service.as_str(), group.as_str());
+            (group.clone(), promql)
+        });
+        Some(QueryTarget {
+            requests,
             at_ms: now_ms,
-            rollout: place.0,
-            service: place.1,
+            rollout,
+            service: service_index,
             name: name.to_owned(),
-            began_ms: std::mem::replace(start_ms, now_ms),
+            began_ms,
             must_not_fall: query.must_not_fall,
         })
     }
 
     /// Adds the values of the canary and its control, unless their window is of an earlier step.
     pub(crate) fn add(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
-        let starts = self.starts_ms.get(&target.name);
-        if starts.is_none_or(|(first_ms, _)| target.began_ms < *first_ms) {
+        let starts = self.starts.get(&target.name);
+        if starts.is_none_or(|starts| target.began_ms < starts.first_ms) {
             return;
         }
 
@@ -195,6 +208,8 @@ impl Windows {
             Err(error) => Err(Problem::Failed(format!("has failed: {error}"))),
             Ok([Some(canary), Some(control)]) => Ok(Sides::new(canary, control)),
             Ok([canary, _]) => {
+                // The message names the first release without a value. If the canary has a value,
+                // that is the control, at index 1.
                 let (group, _) = &target.requests[usize::from(canary.is_some())];
                 Err(Problem::Empty(format!("has returned no value for {group}")))
             }

@@ -26,8 +26,8 @@ use crate::assessment::{Assessment, Context};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
 
-/// In the order of the verdict. Of two signals with the same answer, the first one gives the
-/// message.
+/// All signals, in the order of the verdict. If two signals have the same answer, the first one
+/// gives the message.
 #[rustfmt::skip]
 pub(crate) const SIGNALS: &[Signal] = &[
     Signal {
@@ -152,7 +152,7 @@ pub(crate) const EVIDENCE_THRESHOLD: f64 = 100.0;
 pub(crate) struct Signal {
     pub(crate) name: &'static str,
     compares: &'static str,
-    /// The default, and the unit of its margin. `None`: a plan cannot change it.
+    /// The default threshold, and the unit of its margin. `None` if a plan cannot set a threshold.
     threshold: Option<(Threshold, MetricUnit)>,
     /// What the operator must know about the threshold besides its numbers.
     exception: &'static str,
@@ -165,8 +165,9 @@ pub(crate) struct Signal {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Source {
     Counts(Fault, Weights),
-    /// These two have the weight of their evidence.
+    /// The number is the weight of the signal's evidence.
     Responses(f64),
+    /// The number is the weight of the signal's evidence.
     Restarts(f64),
     Latency,
     Means(Observe, Decides),
@@ -178,26 +179,27 @@ pub(crate) enum Source {
 
 /// The comparison of one signal for one service.
 pub(crate) trait Comparison: fmt::Debug + Send {
-    /// Begins a step. It may be an earlier one than the last.
+    /// Begins a step. After a step back, that is an earlier step than the last one.
     fn begin_step(&mut self) {}
 
     /// Adds an interval, which may have no calls, and answers for the step so far.
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment;
 
-    /// What a new leader gets in [`Signal::start`].
+    /// The state to store in a checkpoint. A new leader passes it to [`Signal::start`].
     fn state(&self) -> Vec<u8> {
         Vec::new()
     }
 }
 
 impl Signal {
-    /// Creates its comparison. `state` is empty at the start of a rollout.
+    /// Creates the comparison of this signal, or `None` if the analysis answers the signal itself.
+    /// `state` is empty at the start of a rollout.
     pub(crate) fn start(
         &'static self,
         settings: Settings,
         state: &[u8],
     ) -> Option<Box<dyn Comparison>> {
-        Some(match self.source {
+        let comparison: Box<dyn Comparison> = match self.source {
             Source::Counts(fault, weights) => Box::new(counts::Counts::new(
                 self.name, fault, weights, settings, state,
             )),
@@ -212,20 +214,23 @@ impl Signal {
             }
             Source::Calls => Box::new(calls::Calls::new(state)),
             Source::Baseline => return None,
-        })
+        };
+        Some(comparison)
     }
 
-    /// Whether it can judge without a control.
+    /// Whether this signal can judge without a control.
     pub(crate) fn needs_no_control(&self, plan: &Plan) -> bool {
         match self.source {
             Source::Restarts(_) | Source::Baseline => true,
-            // A bake must pass, and for that it needs calls. A shipped release is only watched.
+            // A bake ends with a verdict, and must not pass without calls. A shipped release is
+            // only watched, so it needs none.
             Source::Calls => plan.keeps_weights,
             _ => false,
         }
     }
 
-    /// Whether it judges the calls that the instances have counted, and not those of callers.
+    /// Whether this signal judges the calls that the instances have counted, instead of the calls
+    /// that callers have reported.
     pub(crate) fn uses_served_calls(&self, origin: Origin) -> bool {
         match self.source {
             Source::Counts(..) | Source::Calls | Source::Baseline => origin == Origin::Instances,
@@ -236,7 +241,7 @@ impl Signal {
         }
     }
 
-    /// Whether only instances with `--metrics` have its data.
+    /// Whether only instances with `--metrics` have the data of this signal.
     pub(crate) fn needs_metrics(&self) -> bool {
         matches!(self.source, Source::Means(_, Decides::AtEndOfBake))
     }

@@ -25,14 +25,15 @@ pub(crate) const DECAY: f64 = 1.0 - 1.0 / LONG_WINDOW as f64;
 /// The longest time that a step waits for a service to recover, or for a mean to improve.
 pub(crate) const WAIT_MAX: u32 = 15 * MINUTE;
 
-/// With fewer observations of a mean, the sign test cannot even make a detail inconclusive. The
-/// window of a rare method keeps twice as many, however old they are.
+/// The observations that a mean needs. With fewer, the sign test cannot even make a detail
+/// inconclusive. The window of a rare method keeps twice as many, however old they are.
 pub(crate) const OBSERVATIONS_MIN: usize = 10;
 
 /// The requirements of one step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Step {
-    /// Its index in the plan. The number of steps after the rollout has shipped.
+    /// The index of the step in the plan. After the rollout has shipped, this is the number of
+    /// steps.
     pub index: u32,
     /// The share of the canary, in parts per 10,000.
     pub share: u32,

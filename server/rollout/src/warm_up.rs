@@ -10,7 +10,8 @@ const IMPROVED: f64 = 0.9;
 /// Whether the canary has been warm for some minutes, and has not improved in them. `last` and
 /// `before` are the values of the last two periods of a [`TREND`], and higher ones are worse.
 pub(crate) fn has_ended(clock: &Clock, last: Sides<f64>, before: Sides<f64>) -> bool {
-    // This compares the ratios to the control, whose values may be 0.
+    // This compares the canary's ratios to the control in both periods. It multiplies instead of
+    // dividing, because the control's values may be 0.
     let has_improved = last.canary * before.control < IMPROVED * before.canary * last.control;
     clock.warm.min(clock.seen) >= 2 * TREND && !has_improved
 }

@@ -79,6 +79,8 @@ impl RepeatedRequests {
                 if now.duration_since(counted.since) < LINE_INTERVAL {
                     return true;
                 }
+                // The request was not repeated for a whole interval. It is forgotten, so that its
+                // next occurrence gets a line at once.
                 if counted.count == 0 {
                     return false;
                 }

@@ -24,7 +24,7 @@ use crate::audit::{Audit, ClientRequest};
 use crate::auth::access::{Access, Subject, allows, issue_command};
 use crate::auth::tls_settings::TlsSettings;
 
-/// The use of connections between replicas.
+/// The name under which a connection between replicas is listed in [`ClientConnection::uses`].
 pub(crate) const REPLICA: &str = "replica";
 
 /// The period over which clients that must leave their connections are spread, in seconds. So they
@@ -43,16 +43,16 @@ const USES_MAX: usize = 4;
 #[derive(Debug)]
 pub struct ClientConnection {
     pub address: SocketAddr,
-    /// `None`: it has none, or uses no TLS.
+    /// The certificate of the client. `None` if the client sent none, or uses no TLS.
     pub certificate: Option<Certificate>,
     /// The chain of `certificate`. It is kept to verify the client again when the CAs change.
     chain: Option<CertificateChain>,
     pub subject: Subject,
-    /// Set for a proxy. It finds the roles of its users.
+    /// Finds the roles of the users behind a proxy. `None` if the client is no proxy.
     user_roles: Option<Box<RoleMapping>>,
     /// Whether this is a user behind a proxy, for one request.
     pub(crate) is_user: bool,
-    /// Its source, if that is one of `--deploying-sources`.
+    /// The source of the client, if that source is one of `--deploying-sources`.
     pub(crate) deploying_source: Option<SourceName>,
     /// When the connection was accepted. All times here are in seconds since 1970.
     accepted_at: u64,
@@ -63,7 +63,7 @@ pub struct ClientConnection {
     /// Cancelled when the client must leave: its streams end, and it opens another connection for
     /// new requests.
     pub leaving: CancellationToken,
-    /// What sent the first request.
+    /// Describes the first request. It stands in for `uses` while that is empty.
     first_use: OnceLock<String>,
     /// Callers and instances that use the connection.
     uses: Mutex<BTreeSet<String>>,
@@ -120,13 +120,13 @@ impl ClientConnection {
         let ends_at = certificate
             .as_ref()
             .map(|certificate| renewed_by(certificate, credentials::now(), tls.max_grace));
-        let is_own =
+        let is_client_source =
             |source: &&SourceName| subject == Subject::Role(Role::Source(source.as_str().into()));
 
         ClientConnection {
             user_roles: matches!(subject, Subject::Role(Role::Proxy(_)))
                 .then(|| Box::new(tls.roles.clone())),
-            deploying_source: tls.deploying_sources.iter().find(is_own).cloned(),
+            deploying_source: tls.deploying_sources.iter().find(is_client_source).cloned(),
             certificate,
             chain,
             subject,
@@ -162,8 +162,8 @@ impl ClientConnection {
         }
     }
 
-    /// An id or name that the client chose, followed by its identity. Clients with another identity
-    /// cannot use it.
+    /// Returns an id or name that the client chose, followed by the client's identity. So a client
+    /// with another identity gets another id, even if it chooses the same text.
     pub fn own_id(&self, chosen: &str) -> String {
         self.with_owner(chosen_name(chosen))
     }
@@ -190,7 +190,7 @@ impl ClientConnection {
     pub fn source_of_calls(&self, named: &str) -> Source {
         let release = self.part_of(named);
         let is_verified = release.as_ref().is_some_and(|release| match &self.subject {
-            Subject::Role(Role::Service(own)) => **own == *release.service.as_str(),
+            Subject::Role(Role::Service(certified)) => **certified == *release.service.as_str(),
             subject => *subject == Subject::PlainText,
         });
         Source {
@@ -199,7 +199,7 @@ impl ClientConnection {
         }
     }
 
-    /// Whether it may report the calls of the Pods behind it. Without TLS, each client may.
+    /// Whether the client may report the calls of the Pods behind it. Without TLS, each client may.
     pub fn is_gateway(&self) -> bool {
         match &self.subject {
             Subject::Role(Role::Reader(Some(name))) => name.starts_with("gateway."),
@@ -211,8 +211,8 @@ impl ClientConnection {
         Some(&self.certificate.as_ref()?.identity)
     }
 
-    /// Whether it has proven that it is an operator, a deployer or a replica. Their requests repair
-    /// outages, so they must pass under overload.
+    /// Whether the client has proven that it is an operator, a deployer or a replica. The requests
+    /// of these roles repair outages, so they must pass under overload.
     pub fn is_privileged(&self) -> bool {
         matches!(
             self.subject,
@@ -220,17 +220,18 @@ impl ClientConnection {
         )
     }
 
-    /// Whether it is known not to be privileged. Without TLS, it may be.
+    /// Whether the client is known not to be privileged. A client without TLS is no tenant, because
+    /// it may be an operator or a replica.
     pub fn is_tenant(&self) -> bool {
         !self.is_privileged() && self.subject != Subject::PlainText
     }
 
-    /// Whether it has proven that it is a replica.
+    /// Whether the client has proven that it is a replica.
     pub fn is_replica(&self) -> bool {
         matches!(self.subject, Subject::Role(Role::Replica(_)))
     }
 
-    /// Its identity, for the history. Empty if it has none.
+    /// The identity of the client, for the history. It is empty if the client has no certificate.
     ///
     /// # Errors
     /// INVALID_ARGUMENT: the identity is too long, or has control characters.
@@ -258,11 +259,12 @@ impl ClientConnection {
 
     /// Makes the client leave the connection within some seconds.
     pub fn leave_soon(&self) {
-        let by = credentials::now() + rand::random_range(0..=LEAVE_WITHIN);
-        self.ends_at.fetch_min(by, Ordering::Relaxed);
+        let deadline = credentials::now() + rand::random_range(0..=LEAVE_WITHIN);
+        self.ends_at.fetch_min(deadline, Ordering::Relaxed);
     }
 
-    /// Whether its certificate has expired. It is accepted for a grace period.
+    /// Whether the client's certificate has expired. An expired certificate is still accepted for
+    /// some requests during a grace period.
     pub fn is_expired(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|certificate| certificate.not_after < credentials::now())
@@ -278,7 +280,8 @@ impl ClientConnection {
         *self.served.lock() = served;
     }
 
-    /// Whether its certificate ends soon, and the client has no new one.
+    /// Whether the client's certificate was already due for renewal when the client connected. That
+    /// shows that the client has no newer certificate.
     pub fn needs_certificate(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|certificate| self.accepted_at >= certificate.renewal_due())
@@ -298,12 +301,14 @@ impl ClientConnection {
         let is_granted = access == Access::Deploy && self.deploying_source.is_some();
         if allows(&self.subject, access, is_expired) || (is_granted && !is_expired) {
             if matches!(access, Access::Deploy | Access::Backup | Access::Operate) {
-                self.write_request(request, None, false);
+                let is_refused = false;
+                self.write_request(request, None, is_refused);
             }
             return Ok(());
         }
 
-        // The client may have the right certificate when it connects again.
+        // A connection keeps the certificate that it began with. The client is made to leave,
+        // because it may have the right certificate when it connects again.
         if self.subject == Subject::Stranger || access == Access::Replicate {
             self.leave_soon();
         }
@@ -352,9 +357,9 @@ impl ClientConnection {
     /// PERMISSION_DENIED.
     pub fn require_service(&self, service: &ServiceName) -> Result<(), Status> {
         match &self.subject {
-            Subject::Role(Role::Service(own)) if **own != *service.as_str() => {
+            Subject::Role(Role::Service(certified)) if **certified != *service.as_str() => {
                 let message = format!(
-                    "{} may register instances of {own}, not of {service}. Set TRIMTAB_TLS to the directory of another certificate",
+                    "{} may register instances of {certified}, not of {service}. Set TRIMTAB_TLS to the directory of another certificate",
                     self.name()
                 );
                 Err(self.refusal("Registration", Some(service.as_str()), message))
@@ -377,11 +382,11 @@ impl ClientConnection {
     /// PERMISSION_DENIED.
     pub fn require_deployer_of(&self, service: &ServiceName, why: &str) -> Result<(), Status> {
         match self.deployed_services() {
-            Some(own) if !own.iter().any(|own| **own == *service.as_str()) => {
+            Some(allowed) if !allowed.iter().any(|name| **name == *service.as_str()) => {
                 let message = format!(
                     "{} may change {}, not {service}{why}. {}",
                     self.name(),
-                    own.join(", "),
+                    allowed.join(", "),
                     self.advice()
                 );
                 Err(self.refusal("Change", Some(service.as_str()), message))
@@ -396,9 +401,9 @@ impl ClientConnection {
     /// PERMISSION_DENIED.
     pub fn require_source(&self, source: &str) -> Result<(), Status> {
         match &self.subject {
-            Subject::Role(Role::Source(own)) if **own != *source => {
+            Subject::Role(Role::Source(certified)) if **certified != *source => {
                 let message = format!(
-                    "{} may set the instances of source {own}, not of {}. Set TRIMTAB_TLS to the directory of another certificate",
+                    "{} may set the instances of source {certified}, not of {}. Set TRIMTAB_TLS to the directory of another certificate",
                     self.name(),
                     chosen_name(source)
                 );
@@ -423,8 +428,8 @@ impl ClientConnection {
         self.refusal("Registration", Some(service.as_str()), message)
     }
 
-    /// The identity that callers must find at an instance of `service` that serves TLS. It is that
-    /// of the instance's own connection, so that it cannot be claimed.
+    /// The identity that callers must find at an instance of `service` that serves TLS. It is taken
+    /// from the instance's own connection, so an instance cannot claim another identity.
     ///
     /// # Errors
     /// PERMISSION_DENIED: the client is no instance.
@@ -445,7 +450,7 @@ impl ClientConnection {
     /// PERMISSION_DENIED.
     pub fn require_replica(&self, id: u64) -> Result<(), Status> {
         match self.subject {
-            Subject::Role(Role::Replica(Some(own))) if own != id => {
+            Subject::Role(Role::Replica(Some(certified))) if certified != id => {
                 // The client may have the right certificate when it connects again.
                 self.leave_soon();
                 let message = format!("{} sends a message as replica {id}", self.name());
@@ -466,7 +471,8 @@ impl ClientConnection {
 
     /// PERMISSION_DENIED, with a line in the audit file.
     pub(crate) fn refusal(&self, request: &str, service: Option<&str>, message: String) -> Status {
-        self.write_request(request, service, true);
+        let is_refused = true;
+        self.write_request(request, service, is_refused);
         Status::permission_denied(message)
     }
 
@@ -480,7 +486,7 @@ impl ClientConnection {
         });
     }
 
-    /// Its identity and its address.
+    /// The identity of the client, if it has one, and its address.
     pub fn name_and_address(&self) -> String {
         match self.identity() {
             Some(identity) => format!("{identity} at {}", self.address),
@@ -488,7 +494,7 @@ impl ClientConnection {
         }
     }
 
-    /// Its identity, or else its address.
+    /// The identity of the client, or its address if it has no identity.
     pub fn name(&self) -> String {
         match self.identity() {
             Some(identity) => identity.to_string(),
@@ -505,8 +511,10 @@ fn renewed_by(certificate: &Certificate, now: u64, max_grace: Duration) -> u64 {
         return rand::random_range(due..=due + (certificate.not_after - due) / 4);
     }
 
-    let most = (certificate.lifetime() / 100).clamp(RECONNECT_MIN, RECONNECT_MAX);
-    let ends_at = now + rand::random_range(most / 2..=most);
+    // The certificate is due already, and the client has connected with it anyway. The connection
+    // is kept short, so that a new certificate comes into use soon.
+    let longest_stay = (certificate.lifetime() / 100).clamp(RECONNECT_MIN, RECONNECT_MAX);
+    let ends_at = now + rand::random_range(longest_stay / 2..=longest_stay);
     certificate.grace_ends(max_grace).min(ends_at)
 }
 

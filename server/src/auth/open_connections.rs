@@ -20,6 +20,7 @@ const REQUESTS_END_WITHIN: u64 = 60;
 /// once a day.
 const PAST_FOR: u64 = 86_400;
 
+/// Maximum number of disconnected clients that are listed. Beyond it, the oldest is forgotten.
 const PAST_MAX: usize = 1_000;
 
 /// The address of a client, and what used its connection.
@@ -92,7 +93,8 @@ impl OpenConnections {
 
     fn disconnected(&self, client: &ClientConnection) {
         let uses = client.uses();
-        // The replicas themselves move with their restart.
+        // The list shows which clients must still move to TLS. Replicas are left out, because they
+        // move when they restart.
         let is_listed = uses.iter().any(|purpose| purpose != REPLICA);
         if client.subject != Subject::PlainText || !is_listed {
             return;
@@ -142,7 +144,8 @@ impl OpenConnections {
 impl Entry {
     /// Returns when the connection must be closed because of its certificate. Call it once.
     pub(crate) async fn closed(&mut self) {
-        // Nothing is ever sent.
+        // Nothing is ever sent. The list closes a connection by dropping the sender, so the error
+        // is the signal.
         let _ = (&mut self.closed).await;
     }
 }

@@ -54,8 +54,11 @@ impl OwnHosts {
             .collect();
 
         let lookups = names.into_iter().take(NAMES_MAX).map(|name| async move {
-            let found = timeout(LOOKUP_TIMEOUT, resolve(name.clone())).await;
-            found.ok()??.contains(&ip).then_some(name)
+            match timeout(LOOKUP_TIMEOUT, resolve(name.clone())).await {
+                Ok(Some(resolved)) if resolved.contains(&ip) => Some(name),
+                // A lookup that fails or takes too long proves nothing.
+                _ => None,
+            }
         });
         let matching = join_all(lookups).await;
         OwnHosts::Only(ip, matching.into_iter().flatten().collect())
@@ -80,6 +83,7 @@ fn host(address: &Address) -> &str {
 async fn resolve(name: String) -> Option<Vec<IpAddr>> {
     let permit = LOOKUPS.acquire().await.ok()?;
     let lookup = spawn_blocking(move || {
+        // The thread holds the permit, because it goes on after a timeout has dropped this future.
         let _permit = permit;
         let found = (name.as_str(), 0).to_socket_addrs().ok()?;
         Some(found.map(|address| address.ip().to_canonical()).collect())

@@ -21,8 +21,12 @@ use crate::raft::transport::query::ASK_TIMEOUT;
 /// state.
 pub const WAIT_FOR_ACKS: Duration = Duration::from_millis(100);
 
-/// The number of acks from which their list takes tens of milliseconds.
+/// A list with this many acks or more takes tens of milliseconds to build.
 const LONG_LIST: usize = 50_000;
+
+/// Each caller has confirmed this revision, so a replica that is asked to wait for it answers at
+/// once.
+const NO_WAIT: u64 = 0;
 
 #[derive(Debug)]
 pub struct AckCollector {
@@ -30,8 +34,8 @@ pub struct AckCollector {
     callers: Arc<ConnectedCallers>,
     poller: Arc<Poller>,
     peers: Peers,
-    /// Held while a long list is built. Each takes a thread and up to hundreds of megabytes, and
-    /// cannot be cancelled.
+    /// Held while a long list is built. Building one takes a thread and up to hundreds of
+    /// megabytes, and cannot be cancelled.
     long_list: tokio::sync::Mutex<()>,
 }
 
@@ -53,29 +57,29 @@ impl AckCollector {
 
     /// The acks and calls in flight at all replicas.
     pub async fn collect(&self, services: &[ServiceName]) -> ClusterAcks {
-        self.collect_when(services, 0).await
+        self.collect_when(services, NO_WAIT).await
     }
 
     /// Collects the acks after each replica has waited as in [`AckCollector::confirmed`].
     pub async fn collect_when(&self, services: &[ServiceName], revision: u64) -> ClusterAcks {
         let answers = self.ask_others(services, revision, Vec::new());
         let ((), answers) = join(self.confirmed(services, revision), answers).await;
-        let own = self.own_acks(services).await;
+        let local = self.own_acks(services).await;
 
         let ack_count: usize = answers
             .iter()
             .flat_map(|(_, answer)| answer)
-            .chain([&own])
+            .chain([&local])
             .map(|answer| answer.acks.len())
             .sum();
         let is_long = ack_count >= LONG_LIST;
-        long_work::run(is_long, || self.merge(own, answers))
+        long_work::run(is_long, || self.merge(local, answers))
     }
 
     /// Only the numbers of callers at all replicas. `revisions` has the route revision of each
     /// service.
     pub async fn count(&self, services: &[ServiceName], revisions: Vec<u64>) -> ClusterAcks {
-        let answers = self.ask_others(services, 0, revisions.clone()).await;
+        let answers = self.ask_others(services, NO_WAIT, revisions.clone()).await;
         self.merge(self.own_counts(services, &revisions), answers)
     }
 
@@ -94,15 +98,16 @@ impl AckCollector {
         let mut removed = self.poller.running_peers();
         let mut answers = self.peers.ask_all(ASK_TIMEOUT, &request).await;
 
-        // A removed replica is not asked, and only the next poll records its callers as lost.
+        // A removed replica is not asked, and only the next poll records its callers as lost. Until
+        // then it counts as a replica that did not answer, so that its callers are waited for.
         removed.retain(|replica| answers.iter().all(|(asked, _)| asked != replica));
         answers.extend(removed.into_iter().map(|replica| (replica, None)));
         answers
     }
 
-    fn merge(&self, own: AcksResponse, answers: Vec<(u64, Option<AcksResponse>)>) -> ClusterAcks {
+    fn merge(&self, local: AcksResponse, answers: Vec<(u64, Option<AcksResponse>)>) -> ClusterAcks {
         let mut cluster = ClusterAcks::default();
-        cluster.add_answer(self.peers.local().id, own);
+        cluster.add_answer(self.peers.local().id, local);
         for (replica, answer) in answers {
             match answer {
                 Some(answer) => cluster.add_answer(replica, answer),
@@ -118,8 +123,9 @@ impl AckCollector {
             let now = self.started.elapsed();
             let replica = self.peers.local().id;
 
-            // The losses are read first, so that a caller that returns meanwhile is absent. It must
-            // not count as returned without its ack.
+            // The losses are read first, so that a caller that returns meanwhile still counts as
+            // absent. In the other order, that caller would count as returned although its ack is
+            // not in the list.
             let response = self.own_losses(services);
             let acks = services
                 .iter()
@@ -144,8 +150,8 @@ impl AckCollector {
         long_work::run(true, list)
     }
 
-    /// The numbers of callers at this replica, and of those that confirmed the revision of their
-    /// service.
+    /// The numbers of callers at this replica, and the numbers of callers that confirmed the
+    /// revision of their service.
     pub fn own_counts(&self, services: &[ServiceName], revisions: &[u64]) -> AcksResponse {
         let now = self.started.elapsed();
         let response = self.own_losses(services);
@@ -181,14 +187,15 @@ impl AckCollector {
         }
     }
 
-    /// Waits until the callers of this replica have confirmed `revision`, at most
-    /// [`WAIT_FOR_ACKS`], and longer if there are many: they delay their acks. An answer names each
-    /// caller, so an early answer would cost more than the update itself.
+    /// Waits until the callers of this replica have confirmed `revision`. The time limit is
+    /// [`WAIT_FOR_ACKS`], plus more time if there are many callers, because then they delay their
+    /// acks. An answer names each caller, so an early answer would cost more than the update
+    /// itself.
     pub async fn confirmed(&self, services: &[ServiceName], revision: u64) {
         let mut changes = self.callers.changes();
         let confirmed = async {
             while !self.callers.all_confirmed(services, revision) {
-                // Fails only after `self.callers` was dropped.
+                // The channel closes only after `self.callers` was dropped.
                 if changes.changed().await.is_err() {
                     return;
                 }
@@ -196,6 +203,7 @@ impl AckCollector {
         };
 
         let acks_take = 2 * ack_after(self.callers.count());
+        // A timeout is no error: the answer then lists the callers that are behind.
         let _ = timeout(WAIT_FOR_ACKS + acks_take, confirmed).await;
     }
 }

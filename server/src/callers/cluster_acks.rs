@@ -19,7 +19,9 @@ use crate::callers::wait_after_loss::{Cause, Loss, Returned};
 pub struct ClusterAcks {
     /// The acks by service and [`process_key`]. An ack without a caller id has no name either.
     acks: BTreeMap<String, BTreeMap<u64, CallerAck>>,
-    /// Replaces `acks` if only numbers were requested. A caller that has just moved counts twice.
+    /// The numbers of callers by service, which replace `acks` if only numbers were requested.
+    /// Numbers cannot be merged by process, so a caller that has just changed its replica counts
+    /// twice.
     counts: BTreeMap<String, CallerCount>,
     /// The calls in flight by service, group and the id of the caller.
     in_flight: BTreeMap<String, BTreeMap<(String, String), CallsInFlight>>,
@@ -44,17 +46,18 @@ struct LossKey {
 pub struct Acks {
     /// Connected callers, each counted once per service.
     pub callers: usize,
-    /// Those that have not confirmed the revision. Those with a name come first.
+    /// The callers that have not confirmed the revision. Callers with a name come first.
     pub laggards: Vec<CallerAck>,
     /// Lost callers that are not connected again, as far as their number is known.
     pub absent: u32,
     /// The reasons why there may be more callers, for operators.
     pub reasons_to_wait: Vec<String>,
-    /// How much longer than others the callers that poll or cache can need, if any is waited for.
+    /// The additional time that callers which poll or cache can need to confirm. It is zero if no
+    /// such caller is waited for.
     pub extra_wait: Duration,
     /// Replicas that did not answer.
     pub unreachable: Vec<u64>,
-    /// Those of them that are no reason to wait any more.
+    /// The unreachable replicas whose callers are not waited for any more.
     pub written_off: Vec<u64>,
 }
 
@@ -87,7 +90,8 @@ impl ClusterAcks {
         }
     }
 
-    /// Adds a replica that did not answer. The answers have the counts for the requested services.
+    /// Adds a replica that did not answer. The counts in `outage` are dropped, because the answers
+    /// of the replicas have the counts for the requested services.
     pub fn add_outage(&mut self, outage: Loss) {
         self.unreachable.insert(outage.replica);
         self.add_loss(Loss {
@@ -125,6 +129,7 @@ impl ClusterAcks {
         let callers = self.in_flight.entry(in_flight.service.clone()).or_default();
         let key = (in_flight.group.clone(), in_flight.caller_id.clone());
         match callers.get_mut(&key) {
+            // An entry without an id stands for many callers, so such entries are added up.
             Some(others) if in_flight.caller_id.is_empty() => {
                 others.calls = others.calls.saturating_add(in_flight.calls);
             }
@@ -155,7 +160,8 @@ impl ClusterAcks {
             .flat_map(BTreeMap::values)
             .filter(|caller| caller.group == group.as_str());
 
-        // Load reports usually have the long calls too, so those count only without a report.
+        // Load reports usually have the long calls too, so the entry for long calls counts only if
+        // it is the only entry. Otherwise the same calls would count twice.
         let is_alone = callers.clone().count() == 1;
         let mut callers: Vec<(&str, u64)> = callers
             .filter(|caller| is_alone || caller.caller_id != LONG_CALLS_ID)
@@ -167,7 +173,8 @@ impl ClusterAcks {
 
     /// Whether no call to a group is in flight, and all callers are known.
     pub fn is_idle(&self, service: &ServiceName, group: &GroupName) -> bool {
-        // A caller without an ack has not reported its calls either.
+        // Revision 1 asks for any ack at all. A caller without an ack has not reported its calls
+        // either, so it may have calls in flight.
         let reported = self.acks(std::slice::from_ref(service), 1);
         reported.complete() && self.in_flight(service, group).is_empty()
     }
@@ -193,7 +200,8 @@ impl ClusterAcks {
             .map(|ack| kind::confirms_within(kind::profile(ack)));
         let mut extra_wait = delays.max().unwrap_or_default();
         for loss in self.losses.values() {
-            // Only another replica cannot reach it. Its own answer has its callers and losses.
+            // Some replica cannot reach this one, but it has answered here. That answer has its
+            // callers and losses, so the outage is no reason to wait.
             if loss.is_outage && self.answered.contains(&loss.replica) {
                 continue;
             }

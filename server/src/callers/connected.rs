@@ -25,18 +25,21 @@ pub mod acked_revisions;
 pub mod in_flight;
 pub mod polling;
 
-/// A caller whose stream ended counts for this time. Its process may still run and use its last
-/// view. Clients are connected to another replica within 2 seconds.
+/// How long a caller still counts after its stream broke. The process of the caller may still run
+/// and use its last view. Clients are connected to another replica within 2 seconds.
 pub const BACK_WITHIN: Duration = Duration::from_secs(3);
 
 /// Maximum number of callers of a service that are listed with id and name: those with the lowest
 /// revisions. A service can have 100,000.
 const NAMED_MAX: usize = 1_000;
 
-/// Maximum number of subscriptions and groups with calls that count after their streams broke, for
-/// each identity. So one client can neither fill the memory, nor hide a caller of another identity
-/// that changes its replica.
+/// Maximum number of entries that are kept for the broken streams of one identity. An entry is a
+/// subscription, or a group with calls in flight. The limit is per identity, so that one client can
+/// neither fill the memory, nor hide a caller of another identity that changes its replica.
 const BROKEN_MAX: usize = 100_000;
+
+/// The secret of the callers of adapters, which send none.
+const NO_SECRET: u64 = 0;
 
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct ConnectionId(u64);
@@ -81,7 +84,7 @@ struct Table {
     broken: HashMap<ConnectionId, Caller>,
     /// The streams of the callers in `broken`, in the order in which they broke.
     broken_streams: VecDeque<BrokenStream>,
-    /// None of them is forgotten before this time.
+    /// No caller in `broken` is forgotten before this time.
     keeps_broken_until: Duration,
     /// The sum of [`Caller::entries`] in `broken`, by identity.
     broken_entries: HashMap<Option<Identity>, usize>,
@@ -91,17 +94,26 @@ struct Table {
     calling: BTreeSet<(ServiceName, ConnectionId)>,
     /// The long calls to each group that an Envoy has exported last, and when.
     long_calls: BTreeMap<ServiceName, BTreeMap<GroupName, (u64, Duration)>>,
-    /// The callers that have ever rejected an update. They are few, so they can be counted often.
+    /// The callers that have ever rejected an update. This set is small, so `count_of` searches it
+    /// instead of all callers.
     have_rejected: BTreeSet<ConnectionId>,
     /// Number of refused updates since the start.
     refusals: u64,
+}
+
+/// The newest ack of one process, which can have several streams.
+struct ProcessAck<'a> {
+    /// The result of [`process_key`].
+    key: u64,
+    revision: u64,
+    caller: &'a Caller,
 }
 
 #[derive(Debug)]
 struct BrokenStream {
     broke_at: Duration,
     connection: ConnectionId,
-    /// The identity of its client.
+    /// The identity of the client that had opened the stream.
     identity: Option<Identity>,
 }
 
@@ -119,6 +131,8 @@ impl Table {
             .find_map(|callers| callers.get(&connection))
     }
 
+    /// Forgets the callers whose streams broke at least [`BACK_WITHIN`] ago, unless
+    /// `keeps_broken_until` is still ahead.
     fn forget_broken(&mut self, now: Duration) {
         while let Some(oldest) = self.broken_streams.front()
             && now.saturating_sub(oldest.broke_at) >= BACK_WITHIN
@@ -140,6 +154,7 @@ impl Table {
         }
     }
 
+    /// Removes the acks, the rejections and the calls in flight of a caller from the indexes.
     fn forget(&mut self, connection: ConnectionId, caller: &Caller) {
         self.have_rejected.remove(&connection);
         for (service, revision) in &caller.confirmed {
@@ -173,7 +188,9 @@ struct Caller {
     kind: CallerKind,
     zone: Box<str>,
     part_of: Option<PartOf>,
+    /// The acknowledged revision of each subscribed service. It is 0 before the first ack.
     confirmed: HashMap<ServiceName, u64>,
+    /// The reason for each service whose last update the caller has refused.
     refusals: HashMap<ServiceName, String>,
     in_flight: CallsByGroup,
 }
@@ -193,6 +210,7 @@ impl Caller {
         }
     }
 
+    /// The size of this caller, as it counts towards [`BROKEN_MAX`].
     fn entries(&self) -> usize {
         self.confirmed.len() + self.in_flight.len()
     }
@@ -244,12 +262,13 @@ impl ConnectedCallers {
 
     /// A caller of an adapter has connected.
     pub fn connect(&self, caller_id: String, name: String, kind: CallerKind) -> ConnectionId {
-        self.open(Caller::new(caller_id, 0, name, kind))
+        self.open(Caller::new(caller_id, NO_SECRET, name, kind))
     }
 
     /// A client with the client crate opened a watch stream.
     pub fn connect_client(&self, caller_id: String, secret: u64, name: String) -> ConnectionId {
-        // The callers of adapters have the secret 0.
+        // The secret is raised above `NO_SECRET`. Otherwise the client could pass for a caller of
+        // an adapter: see `process_key`.
         self.open(Caller::new(
             caller_id,
             secret.max(1),
@@ -265,7 +284,7 @@ impl ConnectedCallers {
         }
     }
 
-    /// Sets what a caller says about itself. It is only shown.
+    /// Sets the zone and the release that a caller has declared. They are only shown to operators.
     pub fn set_details(&self, connection: ConnectionId, zone: &str, part_of: Option<PartOf>) {
         if let Some(caller) = self.lock().callers.get_mut(&connection) {
             caller.zone = zone.into();
@@ -280,13 +299,13 @@ impl ConnectedCallers {
         connection
     }
 
-    /// A stream was opened that only reads views. It does not count as a caller.
+    /// Returns an id for a stream that only reads views. Such a stream does not count as a caller.
     pub fn connect_observer(&self) -> ConnectionId {
         self.lock().next_connection()
     }
 
-    /// Number of callers of a service, and of those that confirmed `revision`. A caller whose
-    /// stream broke counts for [`BACK_WITHIN`].
+    /// Number of callers of a service, and number of callers that confirmed `revision`. A caller
+    /// whose stream broke counts for [`BACK_WITHIN`].
     pub fn count_of(&self, now: Duration, service: &ServiceName, revision: u64) -> CallerCount {
         let mut table = self.lock();
         table.forget_broken(now);
@@ -297,7 +316,8 @@ impl ConnectedCallers {
             .callers(service)
             .take_while(|(acked, _)| *acked < revision);
         for (acked, connection) in behind {
-            // A caller whose stream broke may have confirmed the revision at another replica.
+            // Only callers with an open stream count as behind. A caller whose stream broke may
+            // have confirmed the revision at another replica.
             if let Some(caller) = table.callers.get(&connection) {
                 let profile = caller.kind.profile.unwrap_or_default();
                 count.add_behind(profile.confirms_within_seconds, acked);
@@ -326,7 +346,8 @@ impl ConnectedCallers {
         self.notify();
     }
 
-    /// A stream broke. Its caller counts for [`BACK_WITHIN`] longer.
+    /// Records that a stream broke. The caller still counts for [`BACK_WITHIN`], unless its
+    /// identity has reached the limit for broken streams.
     pub fn broke(&self, now: Duration, connection: ConnectionId, identity: Option<&Identity>) {
         let mut table = self.lock();
         table.forget_broken(now);
@@ -359,8 +380,9 @@ impl ConnectedCallers {
         self.notify();
     }
 
-    /// This replica has lost its leader, or has just found one again. Callers that have left it for
-    /// that reason may have to try all replicas, so they get as long as those of a lost replica.
+    /// Keeps the callers with broken streams for longer. Call this when this replica has lost its
+    /// leader, or has just found one again. Callers that have left the replica for that reason may
+    /// have to try all replicas, so they get as much time as the callers of a lost replica.
     pub fn expect_search(&self, now: Duration) {
         let mut table = self.lock();
         table.forget_broken(now);
@@ -368,12 +390,13 @@ impl ConnectedCallers {
     }
 
     /// The replica refused or closed a stream of a caller, because it is overloaded. Commands then
-    /// wait for callers as after the loss of a replica. Call it for each retry too.
+    /// wait for callers as after the loss of a replica. Call this method for each refused retry
+    /// too.
     pub fn record_shed(&self, protocol: Protocol) {
         self.shed[protocol as usize].store(true, Ordering::Release);
     }
 
-    /// Whether [`ConnectedCallers::record_shed`] was called since the last call of this.
+    /// Whether [`ConnectedCallers::record_shed`] was called since the last call of this method.
     pub fn take_shed(&self, protocol: Protocol) -> bool {
         self.shed[protocol as usize].swap(false, Ordering::AcqRel)
     }
@@ -431,7 +454,8 @@ impl ConnectedCallers {
                 "ack received"
             );
 
-            // A wait can end only when the lowest acknowledged revision of the service changes.
+            // A wait can end only when the lowest acknowledged revision of the service changes, so
+            // other acks wake no waiting task.
             if table.acked.advance(service, connection, before, revision) {
                 self.notify();
             }
@@ -467,29 +491,40 @@ impl ConnectedCallers {
         let mut table = self.lock();
         table.forget_broken(now);
 
-        let mut newest: HashMap<u64, (u64, &Caller)> = HashMap::new();
+        let mut newest: HashMap<u64, ProcessAck<'_>> = HashMap::new();
         // The revisions come in ascending order, so the newest ack of each process stays.
         for (revision, connection) in table.acked.callers(service) {
             if let Some(caller) = table.caller(connection) {
-                newest.insert(process_key(&caller.id, caller.secret), (revision, caller));
+                let key = process_key(&caller.id, caller.secret);
+                newest.insert(
+                    key,
+                    ProcessAck {
+                        key,
+                        revision,
+                        caller,
+                    },
+                );
             }
         }
 
-        let mut newest: Vec<(u64, (u64, &Caller))> = newest.into_iter().collect();
-        if newest.len() > NAMED_MAX {
-            newest.select_nth_unstable_by_key(NAMED_MAX, |(_, (revision, _))| *revision);
+        // The callers with the lowest revisions are moved to the front, because only the first
+        // `NAMED_MAX` are named.
+        let mut acks: Vec<ProcessAck<'_>> = newest.into_values().collect();
+        if acks.len() > NAMED_MAX {
+            acks.select_nth_unstable_by_key(NAMED_MAX, |ack| ack.revision);
         }
 
-        newest
-            .into_iter()
+        acks.into_iter()
             .enumerate()
-            .map(|(index, (key, (revision, caller)))| {
+            .map(|(index, ack)| {
                 if index < NAMED_MAX {
-                    caller.named_ack(service, revision)
+                    ack.caller.named_ack(service, ack.revision)
                 } else {
+                    // An ack without an id carries the key of its process as the secret, so that
+                    // it can still be merged with the acks from other replicas.
                     CallerAck {
-                        secret: key,
-                        ..caller.unnamed_ack(service, revision)
+                        secret: ack.key,
+                        ..ack.caller.unnamed_ack(service, ack.revision)
                     }
                 }
             })
@@ -541,14 +576,14 @@ impl ConnectedCallers {
 /// Identifies a process on all replicas: a hash of its id and secret. Without an id, the secret is
 /// the hash.
 ///
-/// The callers of adapters have no secret, so their hash can be computed. It is always odd, and
-/// that of other callers is even. Otherwise a client could choose its own secret so that it has the
-/// hash of such a caller, and acknowledge for it.
+/// The callers of adapters have no secret, so their hash can be computed. Their hash is always odd,
+/// and the hash of other callers is even. Otherwise a client could choose its own secret so that it
+/// has the hash of such a caller, and acknowledge for it.
 pub(super) fn process_key(caller_id: &str, secret: u64) -> u64 {
     let id = trimtab_proto::checksum(caller_id.as_bytes());
     match (caller_id, secret) {
         ("", hash) => hash,
-        (_, 0) => id | 1,
+        (_, NO_SECRET) => id | 1,
         _ => (id ^ secret) & !1,
     }
 }

@@ -10,13 +10,14 @@ use trimtab_registry::name::ServiceName;
 /// How a caller returns after the loss of its replica, and what stays the same then.
 #[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Origin {
-    /// It looks for another replica at once, as the client crate does.
+    /// The caller looks for another replica at once, as the client crate does.
     #[default]
     AtOnce,
-    /// It waits longer after each attempt. The text has its node id, its program and its host.
-    /// Several processes can share them.
+    /// The caller waits longer after each attempt. The text has its node id, its program and its
+    /// host. Several processes can have the same text.
     WithBackoff(Arc<str>),
-    /// It asks another replica at its next poll, and cannot be told from a new caller there.
+    /// The caller asks another replica at its next poll, and cannot be told from a new caller
+    /// there.
     AtNextPoll { kind: Arc<str>, within_seconds: u32 },
 }
 
@@ -45,7 +46,7 @@ impl CallerCounts {
         }
     }
 
-    /// Raises each count to that in `other`.
+    /// Raises each count to the count in `other`, if that is higher.
     pub fn raise_to(&mut self, other: &CallerCounts) {
         for (service, origin, least) in other.iter() {
             self.update(service, origin, |count| count.max(least));
@@ -97,7 +98,7 @@ impl CallerCounts {
         origins.into_iter().map(message).collect()
     }
 
-    /// Ignores invalid names.
+    /// Parses the counts of another replica. Services with an invalid name are ignored.
     pub fn from_messages(messages: Vec<OriginCounts>) -> CallerCounts {
         let mut counts = CallerCounts::default();
         for message in messages {

@@ -9,11 +9,12 @@ use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
 /// The result of one poll of a replica.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// `run` changes when the replica restarts.
+    /// The replica has answered. `run` changes when the replica restarts.
     Running { run: u64, counts: CallerCounts },
-    /// It is stopping, or its machine refuses connections. Its callers notice that at once.
+    /// The replica is stopping, or its machine refuses connections. Its callers notice that at
+    /// once.
     Stopped,
-    /// It may hang, or be cut off. Its callers may still wait for it.
+    /// The replica does not answer: it may hang, or be cut off. Its callers may still wait for it.
     Silent,
 }
 
@@ -21,12 +22,19 @@ pub enum Answer {
 #[derive(Clone, Debug)]
 pub struct LostCallers {
     own_id: u64,
-    /// The run and the callers of each replica that answered the last poll, also of this one.
-    running: BTreeMap<u64, (u64, CallerCounts)>,
+    /// The replicas that answered the last poll, including this one.
+    running: BTreeMap<u64, RunningReplica>,
     /// The members that did not answer.
     outages: BTreeMap<u64, Outage>,
-    /// Other losses. Those with the same replica and cause are merged, which bounds their number.
+    /// The losses that are not outages, by replica and cause. Losses with the same replica and
+    /// cause are merged, which bounds their number.
     losses: BTreeMap<(u64, Cause), Expected>,
+}
+
+#[derive(Clone, Debug)]
+struct RunningReplica {
+    run: u64,
+    counts: CallerCounts,
 }
 
 #[derive(Clone, Debug)]
@@ -67,7 +75,8 @@ impl LostCallers {
         }
     }
 
-    /// The state after a restart. `kept` is from [`LostCallers::to_keep`]. Its times begin again.
+    /// The state after a restart. `kept` is from [`LostCallers::to_keep`]. The ages of the kept
+    /// losses begin again at zero.
     pub fn after_restart(own_id: u64, kept: Vec<Loss>) -> LostCallers {
         let mut lost = LostCallers::new(own_id);
         lost.record(
@@ -97,9 +106,9 @@ impl LostCallers {
 
     /// Takes the answers of all members, also of this replica.
     ///
-    /// `quorum` has the members that take part in consensus. They may have callers although they do
-    /// not answer. If it is empty, lost callers have no replica to return to, and their time does
-    /// not run.
+    /// `quorum` has the members that take part in consensus. Such a member may have callers
+    /// although it does not answer this replica. If `quorum` is empty, lost callers have no replica
+    /// to return to, so their time to return does not run.
     pub fn update(
         &mut self,
         now: Duration,
@@ -120,7 +129,7 @@ impl LostCallers {
         let running = answers
             .into_iter()
             .filter_map(|(replica, answer)| match answer {
-                Answer::Running { run, counts } => Some((replica, (run, counts))),
+                Answer::Running { run, counts } => Some((replica, RunningReplica { run, counts })),
                 Answer::Stopped | Answer::Silent => None,
             });
         self.running = running.collect();
@@ -135,8 +144,10 @@ impl LostCallers {
     ) {
         for (replica, mut outage) in std::mem::take(&mut self.outages) {
             match answers.get(&replica) {
-                // The same process knows its callers itself.
+                // The same process answers again. It reports its callers and losses itself, so the
+                // outage is dropped.
                 Some(Answer::Running { run, .. }) if outage.run.is_none_or(|old| old == *run) => {}
+                // The replica has restarted, so the callers of its earlier run are lost.
                 Some(Answer::Running { .. }) => {
                     self.record(now, replica, Cause::Stopped, &outage.expected.counts);
                 }
@@ -151,6 +162,8 @@ impl LostCallers {
                     if has_ended {
                         outage.cause = Cause::Stopped;
                     }
+                    // The time to return begins again if the callers notice the loss only now, have
+                    // no replica to return to, or may still be served by that replica.
                     if has_ended || quorum.is_empty() || quorum.contains(&replica) {
                         outage.expected.since = now;
                     }
@@ -165,7 +178,7 @@ impl LostCallers {
         let replicas: BTreeSet<u64> = answers.keys().chain(self.running.keys()).copied().collect();
         for replica in replicas {
             let before = self.running.get(&replica);
-            let run = before.map(|(run, _)| *run);
+            let run = before.map(|before| before.run);
             let is_same_run = matches!(
                 answers.get(&replica),
                 Some(Answer::Running { run: new, .. }) if run.is_none_or(|old| old == *new)
@@ -174,10 +187,11 @@ impl LostCallers {
                 continue;
             }
 
-            let counts = before.map(|(_, counts)| self.in_cluster(replica, counts));
+            let counts = before.map(|before| self.in_cluster(replica, &before.counts));
             let outage = Outage {
                 run,
-                // A replica that answered until its removal ends its streams itself.
+                // A replica without an entry in `answers` was removed from the cluster. It ends its
+                // streams itself, so it counts as stopped.
                 cause: if answers.contains_key(&replica) {
                     Cause::Hung
                 } else {
@@ -203,8 +217,9 @@ impl LostCallers {
         }
     }
 
-    /// While this replica refuses callers, it expects the most that the cluster had. So it does not
-    /// matter how often a caller is refused, or where it succeeds.
+    /// While this replica refuses callers, raises the expected counts to the highest counts that
+    /// the cluster has had. So it does not matter how often a caller is refused, or where it
+    /// succeeds.
     fn count_shed(&mut self, now: Duration) {
         for cause in [Cause::Shed, Cause::ShedXds] {
             let since = self
@@ -216,8 +231,8 @@ impl LostCallers {
             };
 
             let mut most = CallerCounts::default();
-            for (_, counts) in self.running.values() {
-                most.add(counts);
+            for replica in self.running.values() {
+                most.add(&replica.counts);
             }
             for loss in self.losses(now) {
                 most.raise_to(&loss.expected);
@@ -226,7 +241,8 @@ impl LostCallers {
         }
     }
 
-    /// This replica, with these `counts`, ends the streams of callers, or has refused some.
+    /// Records that this replica ends the streams of callers, or has refused callers. `counts` has
+    /// the callers of this replica.
     pub fn record_own(&mut self, now: Duration, cause: Cause, counts: &CallerCounts) {
         self.record(
             now,
@@ -242,13 +258,13 @@ impl LostCallers {
         expected.counts.raise_to(counts);
     }
 
-    /// Adds to the `counts` of a replica those that the others have for the same services and
-    /// origins.
+    /// Adds to the `counts` of a replica the counts that the other replicas have for the same
+    /// services and origins.
     fn in_cluster(&self, replica: u64, counts: &CallerCounts) -> CallerCounts {
         let mut sum = counts.clone();
-        for (_, (_, other)) in self.running.iter().filter(|(id, _)| **id != replica) {
+        for (_, other) in self.running.iter().filter(|(id, _)| **id != replica) {
             for (service, origin, _) in counts.iter() {
-                let more = other.get(service, origin);
+                let more = other.counts.get(service, origin);
                 sum.update(service, origin, |count| count.saturating_add(more));
             }
         }
@@ -277,7 +293,8 @@ impl LostCallers {
             .collect()
     }
 
-    /// The loss at a replica that does not answer. If no poll has noticed that yet, it begins now.
+    /// The loss at a replica that does not answer. If no poll has noticed the outage yet, the loss
+    /// begins now.
     pub fn outage(&self, now: Duration, replica: u64) -> Loss {
         let loss = match self.outages.get(&replica) {
             Some(outage) => outage.expected.loss(now, replica, outage.cause),

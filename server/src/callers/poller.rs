@@ -29,9 +29,16 @@ pub struct Poller {
     lost: Mutex<LostCallers>,
 }
 
-/// The counts of each other replica, with their run and version. They are parsed only when those
-/// change.
-type ParsedCounts = BTreeMap<u64, ((u64, u64), CallerCounts)>;
+/// The counts of each other replica, by the id of the replica.
+type ParsedCounts = BTreeMap<u64, PeerCounts>;
+
+/// The counts of one replica. They are parsed again only when `run` or `version` changes.
+#[derive(Default)]
+struct PeerCounts {
+    run: u64,
+    version: u64,
+    counts: CallerCounts,
+}
 
 impl Poller {
     pub fn new(
@@ -59,9 +66,9 @@ impl Poller {
         loop {
             ticks.tick().await;
 
-            // A caller of a replica that dies can be here a moment later. It would count twice
-            // beside an older answer of that replica, so all answers must be newer than these
-            // counts.
+            // When a replica dies, its callers can connect here a moment later. They would count
+            // twice: in the local counts, and in an older answer of the dead replica. So the local
+            // counts are taken first, and all answers must be newer than they are.
             let counted_at = Instant::now();
             let (_, counts) = self.callers.counts();
             let is_old =
@@ -71,6 +78,7 @@ impl Poller {
             let Some((answers, mut quorum)) = self.answers(counts, &mut parsed) else {
                 continue;
             };
+            // Callers cannot connect yet. With an empty quorum, their time to return does not run.
             if settles_at.is_some_and(|at| Instant::now() < at) {
                 quorum.clear();
             }
@@ -105,14 +113,17 @@ impl Poller {
                 Reach::Ended => Answer::Stopped,
                 Reach::Answered if last.is_stopping => Answer::Stopped,
                 Reach::Answered => {
-                    let (version, counts) = parsed.entry(id).or_default();
-                    if *version != (last.run, last.version) {
-                        *version = (last.run, last.version);
-                        *counts = CallerCounts::from_messages(last.counts.clone());
+                    let known = parsed.entry(id).or_default();
+                    if known.run != last.run || known.version != last.version {
+                        *known = PeerCounts {
+                            run: last.run,
+                            version: last.version,
+                            counts: CallerCounts::from_messages(last.counts.clone()),
+                        };
                     }
                     Answer::Running {
                         run: last.run,
-                        counts: counts.clone(),
+                        counts: known.counts.clone(),
                     }
                 }
             };
@@ -168,13 +179,15 @@ impl Poller {
         self.outage(replica).age < CLIENTS_RETURN_WITHIN
     }
 
-    /// Must be called before this replica ends all streams of its callers.
+    /// Records all local callers as lost. This must be called before the replica ends all streams
+    /// of its callers.
     pub fn stopping(&self) {
         let (_, counts) = self.callers.counts();
         self.lost().record_own(self.now(), Cause::Stopped, &counts);
     }
 
-    /// Must be called before this replica ends the streams of its xDS callers.
+    /// Records the loss of the xDS port. This must be called before the replica ends the streams of
+    /// its xDS callers.
     pub fn closing_xds_port(&self) {
         let (_, counts) = self.callers.counts();
         self.lost()
@@ -185,7 +198,9 @@ impl Poller {
     pub fn to_keep(&self) -> Vec<Loss> {
         // This works on a copy, so that the lock is free while many counts are added.
         let lost = self.lost().clone();
-        lost.to_keep(self.now(), &self.callers.counts().1)
+        let now = self.now();
+        let (_, counts) = self.callers.counts();
+        lost.to_keep(now, &counts)
     }
 
     /// Members that take part in consensus, as far as this replica knows.
@@ -195,7 +210,8 @@ impl Poller {
         followers.chain(status.leader()).collect()
     }
 
-    /// The lost callers, with those that this replica has just refused.
+    /// Locks the lost callers. If this replica has refused callers since the last call, that is
+    /// recorded first, so that no reader misses the loss.
     fn lost(&self) -> MutexGuard<'_, LostCallers> {
         let mut lost = self.lost.lock();
         for (protocol, cause) in [

@@ -15,16 +15,18 @@ use crate::convert::duration;
 
 pub use trimtab_proto::internal::v1::LossCause as Cause;
 
-/// Maximum time for a caller with the client crate to reconnect. It finds a dead connection within
-/// 4 seconds (`client/src/registry/replica.rs`), and needs as long to find another replica.
+/// Maximum time for a caller with the client crate to reconnect. Such a caller finds a dead
+/// connection within 4 seconds (`client/src/registry/replica.rs`), and needs as long to find
+/// another replica.
 pub const CLIENTS_RETURN_WITHIN: Duration = Duration::from_secs(8);
 
 /// Maximum time for an xDS caller to reconnect after its connection was closed. gRPC waits up to
 /// 120 seconds between two attempts, plus up to 20 %.
 pub const XDS_RETURNS_WITHIN: Duration = Duration::from_secs(150);
 
-/// The same if its replica hangs, or its machine is gone. gRPC sends a ping after 5 minutes, and
-/// waits 20 seconds for the answer. Then it may try the same replica again. Measured: 350 seconds.
+/// Maximum time for an xDS caller to reconnect if its replica hangs, or the machine of the replica
+/// is gone. gRPC sends a ping after 5 minutes, and waits 20 seconds for the answer. Then it may try
+/// the same replica again. Measured: 350 seconds.
 pub const XDS_LEAVES_HUNG_WITHIN: Duration = Duration::from_secs(420);
 
 /// Maximum number of origins that one message names.
@@ -59,7 +61,8 @@ impl Loss {
             Cause::Hung | Cause::Stopped | Cause::Shed | Cause::Unspecified => {
                 CLIENTS_RETURN_WITHIN
             }
-            // A refused stream names no service.
+            // A refused stream names no service, so its caller is in no count. Only waiting for the
+            // whole time covers that caller.
             Cause::ShedXds => XDS_RETURNS_WITHIN,
         };
         time.saturating_sub(self.age)
@@ -91,6 +94,7 @@ impl Loss {
         absent
     }
 
+    /// The remaining time in which callers of this origin may be lost.
     fn time_left(&self, origin: &Origin) -> Duration {
         match origin {
             Origin::AtOnce => self.uncounted_for(),
@@ -104,8 +108,9 @@ impl Loss {
         }
     }
 
-    /// The remaining time in which callers that poll may be lost. Any new caller would count for
-    /// one of them, so commands wait that long.
+    /// The remaining time in which callers that poll may be lost. Counts cannot show that these
+    /// callers are back, because any new caller would count for a lost one. So commands wait for
+    /// the whole time.
     pub fn next_poll_within(&self) -> Duration {
         let origins = self.expected.iter().map(|(_, origin, _)| origin);
         origins

@@ -138,7 +138,9 @@ where
             Err(status) => status,
         };
 
-        // UNAVAILABLE means that nothing was changed, so it is safe to retry.
+        // UNAVAILABLE means that nothing was changed, so it is safe to retry. A forwarded request
+        // is not retried here: the replica that forwarded it retries, and can reach the next
+        // leader.
         if refused.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline
         {
             return Err(refused);
@@ -265,8 +267,8 @@ async fn add(
 async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, Member), Status> {
     let local = cluster.peers.local();
     let ask = |at: String| async move {
-        let asked = identify_at(&local.dialer, &at, 0, local.id, local.contact.disk_id).await;
-        asked.map_err(|error| {
+        let answer = identify_at(&local.dialer, &at, 0, local.id, local.contact.disk_id).await;
+        answer.map_err(|error| {
             Status::failed_precondition(format!(
                 "no replica answers at {at}: {error}; start it there with an empty data directory, and with --join or the --peers of this cluster"
             ))
@@ -298,9 +300,11 @@ async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, 
         )));
     }
 
+    // The others will use the address that the replica advertises, not the one in the request. So
+    // the same replica must answer there.
     if found.address != address {
-        let there = ask(found.address.clone()).await;
-        if !there.is_ok_and(|answer| answer.disk_id == found.disk_id) {
+        let at_advertised = ask(found.address.clone()).await;
+        if !at_advertised.is_ok_and(|answer| answer.disk_id == found.disk_id) {
             return Err(Status::failed_precondition(format!(
                 "replica {id} at {address} advertises {}, where others cannot reach it; start it with --advertise and an address that all replicas and callers can reach",
                 found.address
@@ -325,13 +329,13 @@ async fn promote(
         return Err(give_up_leadership(&cluster).await);
     }
 
-    let promoted = Change::Promote {
+    let promotion = Change::Promote {
         id: request.id,
         replacing: (request.replacing != 0).then_some(request.replacing),
     };
     let changed = change(
         &cluster,
-        promoted,
+        promotion,
         &request.actor,
         &request.reason,
         &identity,
@@ -349,18 +353,20 @@ async fn remove(
     request: RemoveReplicaRequest,
     identity: Identity,
 ) -> Result<RemoveReplicaResponse, Status> {
+    // A leader cannot remove itself, so the next leader does it. The last voter has no successor,
+    // and its removal is refused with that reason below.
     let is_last = cluster.raft.status().borrow().members.roles.voters == [request.id];
     if request.id == cluster.id && !is_last {
         return Err(give_up_leadership(&cluster).await);
     }
 
-    let removed = Change::Remove {
+    let removal = Change::Remove {
         id: request.id,
         force: request.force,
     };
     let changed = change(
         &cluster,
-        removed,
+        removal,
         &request.actor,
         &request.reason,
         &identity,

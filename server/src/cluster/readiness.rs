@@ -35,13 +35,14 @@ impl Cluster {
         client: &ClientConnection,
         wanted: u64,
     ) -> Result<(), Status> {
-        let own = self.raft.cluster_id();
-        if [0, own].contains(&wanted) {
+        let cluster_id = self.raft.cluster_id();
+        if wanted == 0 || wanted == cluster_id {
             return Ok(());
         }
 
-        // Instances of a lost registry send its id until they use this one. A replica with other
-        // members was not created by mistake.
+        // The request is recorded as a sign that this registry was created by mistake beside
+        // another one. Two cases are no such sign: instances of a lost registry send its id until
+        // they have moved to this one, and a cluster with several members was created on purpose.
         let is_lost = self.new_for().is_some() || wanted == self.restored_from();
         if !is_lost && self.peers.ids().is_empty() {
             self.other_clusters
@@ -49,12 +50,13 @@ impl Cluster {
         }
 
         Err(Status::unavailable(format!(
-            "replica {} belongs to cluster {own:016x}, and the request is for cluster {wanted:016x}: use another endpoint",
+            "replica {} belongs to cluster {cluster_id:016x}, and the request is for cluster {wanted:016x}: use another endpoint",
             self.id
         )))
     }
 
-    /// Why the registry is too large for this group, if it is new.
+    /// The reason to refuse a new group because the registry has reached its quota. `None` if the
+    /// group exists already or there is room.
     pub(crate) fn size_refusal(&self, service: &ServiceName, group: &GroupName) -> Option<String> {
         let status = self.raft.status();
         let snapshot = {

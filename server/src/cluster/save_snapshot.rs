@@ -31,7 +31,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// A client that reads nothing for this time loses its snapshot, so that others can save one.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 
-/// Both sides limit the time for each message. Small messages meet these limits on a slow link.
+/// The size of the chunk in one message. Both sides limit the time for each message. Small messages
+/// meet these limits on a slow link.
 const MESSAGE_BYTES: usize = 32 << 10;
 
 pub(crate) type SnapshotStream =

@@ -25,9 +25,15 @@ const NAMED_MAX: usize = 3;
 /// Estimates the size since the latest snapshot, so that deleted services count at once.
 #[derive(Debug, Default)]
 pub struct Quota {
-    /// The index of a snapshot, and the number of records in the registry when the snapshot was
-    /// first seen.
-    baseline: Mutex<Option<(u64, u64)>>,
+    baseline: Mutex<Option<Baseline>>,
+}
+
+/// The number of records that the size of a snapshot is taken to stand for.
+#[derive(Clone, Copy, Debug)]
+struct Baseline {
+    snapshot_index: u64,
+    /// The number of records in the registry when the snapshot was first seen.
+    records: u64,
 }
 
 impl Quota {
@@ -67,10 +73,13 @@ impl Quota {
 
         let mut baseline = self.baseline.lock();
         let before = match *baseline {
-            Some((index, before)) if index == snapshot.index => before,
+            Some(known) if known.snapshot_index == snapshot.index => known.records,
             _ => records,
         };
-        *baseline = Some((snapshot.index, before));
+        *baseline = Some(Baseline {
+            snapshot_index: snapshot.index,
+            records: before,
+        });
 
         snapshot.bytes / before.max(1) * records
     }

@@ -11,7 +11,8 @@ use trimtab_rollout::{Queries, Query};
 
 use crate::config::error::{ConfigError, invalid};
 
-/// `increase` needs two samples in a window, and Prometheus often scrapes every 15 or 30 seconds.
+/// The window of a query that names none. `increase` needs two samples in a window, and Prometheus
+/// often scrapes every 15 or 30 seconds.
 const DEFAULT_WINDOW: Duration = Duration::from_secs(60);
 
 /// Where rollouts send their queries, and which ones they may name.
@@ -19,7 +20,7 @@ const DEFAULT_WINDOW: Duration = Duration::from_secs(60);
 pub struct PrometheusSettings {
     /// The URL of instant queries.
     pub(crate) url: Uri,
-    /// Empty without `--prometheus`.
+    /// The queries that rollouts may name. There are none without `--prometheus`.
     pub(crate) queries: Queries,
 }
 
@@ -70,7 +71,8 @@ fn query_url(base: &str) -> Result<Uri, ConfigError> {
     url.ok_or_else(|| invalid("--prometheus", without_secrets(base), rule))
 }
 
-/// A URL may have a password before its host, and a token in its query.
+/// The part of a URL that is safe to show in an error. A URL may have a password before its host,
+/// and a token in its query.
 fn without_secrets(url: &str) -> &str {
     let url = url.rsplit('@').next().unwrap_or(url);
     url.split('?').next().unwrap_or(url)

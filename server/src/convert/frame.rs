@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
-/// Compression flag and length.
+/// The size of the header, which has a compression flag and the length of the message.
 pub(crate) const FRAME_HEAD_BYTES: usize = 5;
 
 /// Encodes a message with its header.
@@ -27,6 +27,7 @@ pub(crate) fn frame_with(framed: &Bytes, field: &[u8]) -> Bytes {
 /// A buffer with the header of a message of this length.
 fn frame_head(length: usize) -> BytesMut {
     let mut bytes = BytesMut::with_capacity(FRAME_HEAD_BYTES + length);
+    // The flag 0 means that the message is not compressed.
     bytes.put_u8(0);
     // Limits keep messages far below 4 GiB.
     bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));

@@ -65,8 +65,8 @@ pub(crate) fn lease_key(lease: &v1::LeaseRef) -> Result<LeaseKey, Invalid> {
     })
 }
 
-/// Converts a registration. `tls_identity` is that of the client, if the instance serves TLS. The
-/// writer of instances adds what else the client has proved.
+/// Converts a registration. `tls_identity` is the identity of the client, if the instance serves
+/// TLS. The writer of instances adds what else the client has proved.
 pub(crate) fn register(
     request: v1::RegisterRequest,
     tls_identity: Option<&str>,
@@ -124,9 +124,9 @@ pub(crate) fn register(
     Ok(RegisterBatch { first, others })
 }
 
-/// Reads the name of a service that may be new. It must not be that of a group, which is
-/// `GROUP.SERVICE`. Otherwise one service could get the callers of another one. The DNS zone is
-/// `trimtab`, so `catalog.trimtab` must not be a group either.
+/// Reads the name of a service that may be new. Callers address one group as `GROUP.SERVICE`, so a
+/// name with a dot could get the callers of another service. The name `trimtab` is refused too: it
+/// is the DNS zone, and `catalog.trimtab` must not look like a group of such a service.
 pub(crate) fn new_service(name: &str) -> Result<ServiceName, Invalid> {
     let service = ServiceName::parse(name)?;
     let rule = match service.as_str() {
@@ -157,7 +157,8 @@ fn batch_instance(
         }
     };
 
-    // Checked before the id, because the address is the default id.
+    // The address is checked before the id. It is also the default id, so a bad address would
+    // otherwise be reported as a bad id.
     let address = Address::parse(address).map_err(at("address"))?;
     Ok(BatchInstance {
         id: InstanceId::parse(id).map_err(at("id"))?,
@@ -166,7 +167,7 @@ fn batch_instance(
     })
 }
 
-/// Milliseconds. Negative durations become 0, which is never allowed.
+/// Converts a duration to milliseconds. A negative duration becomes 0, which no TTL may be.
 fn millis(duration: &prost_types::Duration) -> u64 {
     trimtab_proto::duration::parse(duration).map_or(0, |duration| {
         u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

@@ -113,7 +113,8 @@ fn parse_outliers(wire: v1::OutlierPolicy) -> Result<OutlierPolicy, Invalid> {
     })
 }
 
-/// Milliseconds, rounded up, so that a small value does not become 0.
+/// Converts a duration to milliseconds. An unset duration is 0. Others are rounded up, so that a
+/// small value does not become 0.
 fn millis(field: &str, wire: Option<Duration>) -> Result<u64, Invalid> {
     let Some(wire) = wire else {
         return Ok(0);

@@ -52,13 +52,20 @@ pub(crate) fn steer_rollout(
         v1::RolloutAction::Unspecified => return Err(unknown("action", request.action)),
     };
 
+    let service = ServiceName::parse(&request.service)?;
+
+    // On the wire, the id 0 and an empty group mean that the request expects no particular one.
+    let expected_id = (request.expected_id != 0).then_some(Revision(request.expected_id));
+    let group = match request.group.as_str() {
+        "" => None,
+        name => Some(GroupName::parse(name)?),
+    };
+
     Ok(SteerRollout {
-        service: ServiceName::parse(&request.service)?,
+        service,
         action,
-        expected_id: (request.expected_id != 0).then_some(Revision(request.expected_id)),
-        group: (!request.group.is_empty())
-            .then(|| GroupName::parse(&request.group))
-            .transpose()?,
+        expected_id,
+        group,
         checked_step: request.checked_step,
         check_output: request.check_output.as_deref().map(printable_end),
         change: change_options(request.options, identity, at_ms)?,
@@ -82,7 +89,8 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         check_bake(&wire)?;
     }
 
-    // Each rollout ends with all calls, so a plan may name that step.
+    // Each rollout ends with all calls, so a request may name 100 % as its last step. A stored plan
+    // has only the steps before that end.
     let mut steps = wire.steps_basis_points;
     if steps.len() > 1 && steps.last() == Some(&WHOLE) {
         steps.pop();
@@ -147,6 +155,7 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
 /// Returns the last [`CHECK_OUTPUT_BYTES_MAX`] bytes of a text, with only printable characters and
 /// line breaks.
 fn printable_end(text: &str) -> String {
+    // The cut must not split a character, so it moves to the next boundary between characters.
     let mut starts = text.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX)..=text.len();
     let end = starts
         .find_map(|start| text.get(start..))
@@ -157,7 +166,7 @@ fn printable_end(text: &str) -> String {
         .collect()
 }
 
-/// Rounds up to whole seconds.
+/// Converts a duration to whole seconds, rounded up.
 fn seconds(field: &str, wire: Option<prost_types::Duration>) -> Result<Option<u32>, Invalid> {
     let parse = |wire| {
         let time = trimtab_proto::duration::parse(&wire)

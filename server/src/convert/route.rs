@@ -175,7 +175,7 @@ fn revision(revision: Option<u64>) -> Option<Revision> {
     revision.map(Revision)
 }
 
-/// Converts the options of a change. `identity` is that of the client.
+/// Converts the options of a change. `identity` is the identity of the client.
 pub(super) fn change_options(
     options: Option<v1::ChangeOptions>,
     identity: Identity,
@@ -255,7 +255,7 @@ fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
     })
 }
 
-/// A group with weight 0 is left out.
+/// Converts weights. A group with weight 0 is left out.
 fn weights(wire: &[v1::GroupWeight]) -> Result<Weights, Invalid> {
     let mut weights = Vec::with_capacity(wire.len());
     for weight in wire {
@@ -337,6 +337,7 @@ pub(crate) fn adjust(
             Adjustment::Drain(request.drain_for.map(for_ms).transpose()?)
         }
         Some(Asked::Drain(false)) => Adjustment::Undrain,
+        // The capacity 0 ends the override, so that the registered capacity applies again.
         Some(Asked::Capacity(0)) => Adjustment::Capacity(None),
         Some(Asked::Capacity(capacity)) => Adjustment::Capacity(Some(Capacity::new(capacity)?)),
         None => {

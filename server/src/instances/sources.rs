@@ -14,7 +14,8 @@ use trimtab_registry::source::{Namespace, SourceName};
 use crate::convert;
 use crate::raft::status::ConsensusStatus;
 
-/// An active stream is replaced after this time without a heartbeat that has no problem.
+/// Another stream may replace the active one if that has sent no healthy heartbeat for this time. A
+/// heartbeat is healthy if it reports no problem.
 const REPLACED_AFTER: Duration = Duration::from_secs(10);
 
 /// The streams of all sources. Empty on a replica that does not lead.
@@ -33,10 +34,10 @@ struct Leading {
 struct Source {
     streams: BTreeMap<u64, Stream>,
     active: Option<u64>,
-    /// The last heartbeat without a problem.
+    /// The time of the last healthy heartbeat on any stream of the source.
     healthy_at: Option<Instant>,
-    /// Held while a set is compared and written. So a new active stream sees all writes of the last
-    /// one.
+    /// Held while a set is compared and written. So a new active stream sees all writes of the
+    /// stream that it replaces.
     writing: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -46,8 +47,15 @@ struct Stream {
     heard_at: Instant,
     healthy_at: Option<Instant>,
     problem: String,
-    /// The watched namespaces. One that cannot be read has its problem, and when that began.
-    namespaces: BTreeMap<Namespace, Option<(String, Instant)>>,
+    /// The watched namespaces. The value is `None` if the stream can read the namespace.
+    namespaces: BTreeMap<Namespace, Option<ReadFailure>>,
+}
+
+/// Why a stream cannot read a namespace, and since when.
+#[derive(Clone, Debug)]
+struct ReadFailure {
+    problem: String,
+    since: Instant,
 }
 
 /// Identifies a stream.
@@ -114,7 +122,7 @@ impl SourceStreams {
     }
 
     pub(crate) fn close(&self, key: &StreamKey) {
-        // A stream that has ended is not in the table.
+        // The error is ignored: a stream that has ended is not in the table any more.
         let _ = self.with_source(key, |source| source.streams.remove(&key.id));
     }
 
@@ -150,7 +158,8 @@ impl SourceStreams {
         key: &StreamKey,
         namespaces: BTreeMap<Namespace, String>,
     ) {
-        // The next request of a stream that has ended fails.
+        // The error is ignored: a stream that has ended learns that from its next request, which
+        // fails.
         let _ = self.with_source(key, |source| {
             let Some(stream) = source.streams.get_mut(&key.id) else {
                 return;
@@ -158,29 +167,32 @@ impl SourceStreams {
 
             let mut before = std::mem::take(&mut stream.namespaces);
             for (name, problem) in namespaces {
-                let since = before
-                    .remove(&name)
-                    .flatten()
-                    .map_or(now, |(_, since)| since);
-                let failure = (!problem.is_empty()).then_some((problem, since));
+                // A failure that goes on keeps its start time, even if its text changes.
+                let since = match before.remove(&name) {
+                    Some(Some(failure)) => failure.since,
+                    _ => now,
+                };
+                let failure = (!problem.is_empty()).then_some(ReadFailure { problem, since });
                 stream.namespaces.insert(name, failure);
             }
         });
     }
 
-    /// Whether a stream knows all instances of a namespace. Only then can it remove some.
+    /// Whether a stream knows all instances of a namespace. Only then may the stream remove
+    /// instances of that namespace.
     pub(crate) fn knows(&self, key: &StreamKey, namespace: &Namespace) -> bool {
         let knows = |source: &mut Source| {
             source
                 .streams
                 .get(&key.id)
-                .is_some_and(|stream| stream.namespaces.get(namespace) == Some(&None))
+                .is_some_and(|stream| matches!(stream.namespaces.get(namespace), Some(None)))
         };
         self.with_source(key, knows).unwrap_or(false)
     }
 
-    /// The namespaces that the active stream cannot read, and those of `allowed` that it does not
-    /// watch, without their instances. `None` if that stream has a problem with all.
+    /// The namespaces that the active stream cannot read, and the `allowed` namespaces that it does
+    /// not watch. Their instances are not counted here. `None` if there is no active stream, or if
+    /// that stream has a problem as a whole.
     pub(crate) fn silent_namespaces(
         &self,
         now: Instant,
@@ -200,7 +212,7 @@ impl SourceStreams {
             ..SilentNamespace::default()
         };
         let unreadable = watched.iter().filter_map(|(name, failure)| {
-            let (problem, since) = failure.clone()?;
+            let ReadFailure { problem, since } = failure.clone()?;
             Some(SilentNamespace {
                 problem,
                 silent_for: Some(convert::duration(now.saturating_duration_since(since))),
@@ -213,7 +225,8 @@ impl SourceStreams {
         Some(unreadable.chain(unwatched.map(named)).collect())
     }
 
-    /// The lock for writes, if the stream is active. Ask again when it is held.
+    /// The lock for writes, if the stream is active. The stream can be replaced while it waits for
+    /// the lock, so call this again when the lock is held.
     pub(crate) fn write_lock(&self, key: &StreamKey) -> Result<Arc<tokio::sync::Mutex<()>>, Ended> {
         let lock = |source: &mut Source| {
             (source.active == Some(key.id)).then(|| Arc::clone(&source.writing))
@@ -271,8 +284,8 @@ impl SourceStreams {
 }
 
 impl Source {
-    /// Makes a healthy stream active, unless another active one is healthy too. That one ends,
-    /// because its process may be frozen, and may send old sets when it runs again.
+    /// Makes a healthy stream active, unless the active stream is healthy too. The replaced stream
+    /// ends, because its process may be frozen, and may send old sets when it runs again.
     fn take_over(&mut self, now: Instant, id: u64) {
         let active = self.active.and_then(|id| self.streams.get(&id));
         let healthy_at = active.and_then(|stream| stream.healthy_at);
@@ -294,6 +307,8 @@ impl Source {
 
         let mut is_healthy = false;
         for (id, stream) in &self.streams {
+            // The process of a stream without recent heartbeats may be frozen or gone, so the
+            // stream is not shown.
             if age(stream.heard_at) >= REPLACED_AFTER {
                 continue;
             }

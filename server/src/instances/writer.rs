@@ -39,10 +39,10 @@ pub(crate) struct InstanceWriter<'a> {
 /// that, so that running instances stay and no new ones come.
 #[derive(Clone, Copy)]
 pub(crate) enum RegistersAgain {
-    /// When its lease is lost, with the same attributes.
+    /// The client registers again when its lease is lost, with the same attributes.
     AfterLostLease,
-    /// With each new status, as Eureka's clients do. The address and the group stay, and the
-    /// request comes from that address.
+    /// The client registers again with each new status, as Eureka's clients do. The address and the
+    /// group stay, and the request comes from that address.
     ForEachStatus,
     /// The registry may have lost its data, so it cannot know which instances are new.
     AfterLostData,
@@ -59,21 +59,21 @@ impl InstanceWriter<'_> {
     /// Registers instances with the same attributes, all or none.
     pub(crate) async fn register(
         &self,
-        asked: RegisterBatch,
+        request: RegisterBatch,
         again: RegistersAgain,
     ) -> Result<Grant, Status> {
-        let mut results = self.register_each(vec![Ok(asked)], again).await?;
+        let mut results = self.register_each(vec![Ok(request)], again).await?;
         results.pop().ok_or_else(unanswered)?
     }
 
-    /// Returns one result for each entry of `asked`, in their order. An error among the entries
+    /// Returns one result for each entry of `requests`, in their order. An error among the entries
     /// stays as it is. Fails as a whole if nothing could be proposed.
     pub(crate) async fn register_each(
         &self,
-        asked: Vec<Result<RegisterBatch, Status>>,
+        requests: Vec<Result<RegisterBatch, Status>>,
         again: RegistersAgain,
     ) -> Result<Vec<Result<Grant, Status>>, Status> {
-        let addresses: Vec<&Address> = asked
+        let addresses: Vec<&Address> = requests
             .iter()
             .flatten()
             .flat_map(instances_of)
@@ -86,9 +86,9 @@ impl InstanceWriter<'_> {
             self.cluster.raft.read_barrier().await?;
         }
 
-        let mut commands = Vec::with_capacity(asked.len());
-        let mut ttls = Vec::with_capacity(asked.len());
-        for request in asked {
+        let mut commands = Vec::with_capacity(requests.len());
+        let mut ttls = Vec::with_capacity(requests.len());
+        for request in requests {
             // Other tasks, such as those of Raft, must not wait for the whole batch.
             consume_budget().await;
             let allowed = request.and_then(|request| {
@@ -106,6 +106,8 @@ impl InstanceWriter<'_> {
 
         let mut outcomes = Vec::with_capacity(commands.len());
         for part in commands.chunks(PROPOSED_TOGETHER_MAX) {
+            // After the first part has results, an error must not fail the whole call, because that
+            // would hide the leases that were granted.
             match self.cluster.raft.propose_many(part).await {
                 Ok(results) => outcomes.extend(results),
                 Err(error) if outcomes.is_empty() => return Err(error.into()),
@@ -113,11 +115,13 @@ impl InstanceWriter<'_> {
             }
         }
 
-        // Only the entries that were allowed have an outcome.
+        // `ttls` has an entry for each request, but only the allowed requests have an outcome. So a
+        // refused request must not take one from `outcomes`.
         let mut outcomes = outcomes.into_iter();
         let grant = |ttl: Result<Ttl, Status>| -> Result<Grant, Status> {
             let ttl = ttl?;
-            match outcomes.next().ok_or_else(unanswered)?? {
+            let outcome = outcomes.next().ok_or_else(unanswered)?;
+            match outcome? {
                 Outcome::Registered { revision, lease } => Ok(Grant {
                     revision,
                     lease,
@@ -134,10 +138,15 @@ impl InstanceWriter<'_> {
         Ok(results)
     }
 
-    pub(crate) async fn set_status(&self, asked: SetStatus) -> Result<Revision, Status> {
-        self.require_instance(&asked.lease.service, &asked.lease.instance)
+    pub(crate) async fn set_status(&self, request: SetStatus) -> Result<Revision, Status> {
+        self.require_instance(&request.lease.service, &request.lease.instance)
             .await?;
-        match self.cluster.raft.propose(Command::SetStatus(asked)).await? {
+        match self
+            .cluster
+            .raft
+            .propose(Command::SetStatus(request))
+            .await?
+        {
             Outcome::StatusSet { revision } => Ok(revision),
             other => Err(unexpected_outcome(&other)),
         }
@@ -163,23 +172,23 @@ impl InstanceWriter<'_> {
     }
 
     /// Begins or ends a drain that the instance itself asks for.
-    pub(crate) async fn adjust(&self, asked: AdjustInstance) -> Result<(), Status> {
-        self.require_instance(&asked.service, &asked.instance)
+    pub(crate) async fn adjust(&self, request: AdjustInstance) -> Result<(), Status> {
+        self.require_instance(&request.service, &request.instance)
             .await?;
         self.cluster
             .raft
-            .propose(Command::AdjustInstance(asked))
+            .propose(Command::AdjustInstance(request))
             .await?;
         Ok(())
     }
 
-    fn log_request(&self, asked: &RegisterBatch) {
-        for (instance, address) in instances_of(asked) {
+    fn log_request(&self, request: &RegisterBatch) {
+        for (instance, address) in instances_of(request) {
             debug!(
-                service = %asked.first.service,
+                service = %request.first.service,
                 %instance,
                 %address,
-                group = %asked.first.instance.group,
+                group = %request.first.instance.group,
                 client = %self.client.address,
                 "registration requested"
             );
@@ -189,46 +198,47 @@ impl InstanceWriter<'_> {
     /// Checks a registration, and adds what the client has proved.
     fn authorize(
         &self,
-        mut asked: RegisterBatch,
+        mut request: RegisterBatch,
         own_hosts: &OwnHosts,
         again: RegistersAgain,
     ) -> Result<RegisterBatch, Status> {
-        let service = &asked.first.service;
+        let service = &request.first.service;
         self.client.require_service(service)?;
         if self.client.is_expired()
-            && let Some(instance) = self.changed_instance(&asked, own_hosts, again)
+            && let Some(instance) = self.changed_instance(&request, own_hosts, again)
         {
             return Err(self.client.changed_instance_refusal(service, instance));
         }
         if let Some(reason) = self
             .cluster
-            .size_refusal(service, &asked.first.instance.group)
+            .size_refusal(service, &request.first.instance.group)
         {
             return Err(Status::resource_exhausted(reason));
         }
 
-        let are_on_own_host = instances_of(&asked).all(|(_, address)| own_hosts.contains(address));
-        asked.first.instance.may_take_address = are_on_own_host;
-        asked.first.instance.registered_by = self.client.proven()?;
-        Ok(asked)
+        let are_on_own_host =
+            instances_of(&request).all(|(_, address)| own_hosts.contains(address));
+        request.first.instance.may_take_address = are_on_own_host;
+        request.first.instance.registered_by = self.client.proven()?;
+        Ok(request)
     }
 
     /// Returns an instance of the request that does more than to register again.
     fn changed_instance<'a>(
         &self,
-        asked: &'a RegisterBatch,
+        request: &'a RegisterBatch,
         own_hosts: &OwnHosts,
         again: RegistersAgain,
     ) -> Option<&'a InstanceId> {
-        let name = &asked.first.service;
-        let group = &asked.first.instance.group;
+        let name = &request.first.service;
+        let group = &request.first.instance.group;
         let registry = self.cluster.raft.registry();
 
         let is_same = |id, address| {
             let old = registry
                 .service(name)
                 .and_then(|service| service.instance(id));
-            let new = Registered::from_request(&asked.first, id, address);
+            let new = Registered::from_request(&request.first, id, address);
             match (again, old) {
                 (RegistersAgain::AfterLostData, _) => true,
                 (RegistersAgain::ForEachStatus, _) if !own_hosts.contains(address) => false,
@@ -242,11 +252,11 @@ impl InstanceWriter<'_> {
             }
         };
 
-        instances_of(asked).find_map(|(id, address)| (!is_same(id, address)).then_some(id))
+        instances_of(request).find_map(|(id, address)| (!is_same(id, address)).then_some(id))
     }
 
-    /// A client changes only the instances of its service. With an expired certificate, they must
-    /// also be on its own host.
+    /// A client changes only the instances of its service. With an expired certificate, the
+    /// instances must also be on the host of the client.
     async fn require_instance(&self, service: &ServiceName, id: &InstanceId) -> Result<(), Status> {
         self.client.require_service(service)?;
 
@@ -266,9 +276,12 @@ impl InstanceWriter<'_> {
     }
 }
 
-fn instances_of(asked: &RegisterBatch) -> impl Iterator<Item = (&InstanceId, &Address)> {
-    let first = &asked.first.instance;
-    let others = asked.others.iter().map(|other| (&other.id, &other.address));
+fn instances_of(request: &RegisterBatch) -> impl Iterator<Item = (&InstanceId, &Address)> {
+    let first = &request.first.instance;
+    let others = request
+        .others
+        .iter()
+        .map(|other| (&other.id, &other.address));
     iter::once((&first.id, &first.address)).chain(others)
 }
 

@@ -45,11 +45,11 @@ const VIEWED_PACE: Pace = Pace {
 /// How often alarms about certificates are logged.
 const LOG_ALARMS_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Half of the shortest period of the history.
+/// How long a poll of the calls waits for a replica: half of the shortest period of the history.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time between two gatherings of the status. It grows with the number of services, so that
-/// writes still get time.
+/// The time between two gatherings of the status. This time grows with the number of services, so
+/// that gathering leaves time for writes.
 #[derive(Clone, Copy, Default)]
 struct Pace {
     minimum: Duration,
@@ -62,7 +62,8 @@ pub(super) struct Recorded {
     /// Held while the status is gathered, so that viewers share that work.
     gathering: tokio::sync::Mutex<()>,
     alarms: Mutex<AlarmTracker>,
-    /// They get each change of `alarms`. Lock `alarms` first, so that none of them misses one.
+    /// The channels that get each change of `alarms`. Lock `alarms` first, so that no subscriber
+    /// misses a change.
     subscribers: Mutex<Vec<mpsc::UnboundedSender<AlarmChange>>>,
     load: Mutex<History>,
 }
@@ -139,10 +140,10 @@ impl Monitor {
     pub(super) async fn log_certificate_alarms(self: Arc<Self>) {
         loop {
             let status = own_status(&self).await;
-            let of_clients = certificates::cluster_alarms(&[status], credentials::now());
+            let client_alarms = certificates::cluster_alarms(&[status], credentials::now());
             for alarm in certificates::file_alarms(&self)
                 .into_iter()
-                .chain(of_clients)
+                .chain(client_alarms)
             {
                 warn!("{alarm}");
             }
@@ -165,11 +166,13 @@ impl Monitor {
         self.status_at_pace(Pace::default()).await
     }
 
+    /// Returns the last status if it is new enough for `pace`. Otherwise gathers and records a new
+    /// status, and publishes the changes of its alarms.
     async fn status_at_pace(&self, pace: Pace) -> Result<Arc<RegistryStatus>, Status> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let _gathering = self.recorded.gathering.lock().await;
         if let Some(last) = self.last_status()
-            && asked < next_status(&last, pace)
+            && requested_at < next_status(&last, pace)
         {
             return Ok(last);
         }
@@ -290,9 +293,10 @@ impl Monitor {
     }
 }
 
+/// The time from which `last` is too old for `pace`.
 fn next_status(last: &RegistryStatus, pace: Pace) -> Instant {
-    last.began
-        + pace
-            .minimum
-            .max(pace.per_service * last.services.len() as u32)
+    let interval = pace
+        .minimum
+        .max(pace.per_service * last.services.len() as u32);
+    last.began + interval
 }

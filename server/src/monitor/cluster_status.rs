@@ -23,9 +23,9 @@ impl Monitor {
         let consensus = self.cluster.raft.status().borrow().clone();
 
         let others = self.cluster.peers.ids();
-        let asked = others.iter().map(|id| self.peer_status(*id));
+        let requests = others.iter().map(|id| self.peer_status(*id));
         let (mut replicas, peer_alarms): (Vec<_>, Vec<_>) =
-            join_all(asked).await.into_iter().unzip();
+            join_all(requests).await.into_iter().unzip();
         replicas.push(own_status(self).await);
 
         let committed = replicas.iter().map(|replica| replica.commit_index).max();
@@ -168,7 +168,8 @@ pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
     }
 }
 
-/// The address that others use for a listener. For `0.0.0.0` it has the advertised host.
+/// The address that others use for a listener. A listener on `0.0.0.0` gets the host of the
+/// `advertised` address.
 fn advertised_address(listener: SocketAddr, advertised: &str) -> String {
     match advertised.rsplit_once(':') {
         Some((host, _)) if listener.ip().is_unspecified() => format!("{host}:{}", listener.port()),
@@ -181,7 +182,8 @@ fn role(status: &ConsensusStatus, can_serve: bool) -> ReplicaRole {
         Role::Follower => ReplicaRole::Follower,
         Role::Candidate => ReplicaRole::Candidate,
         Role::Leader if can_serve => ReplicaRole::Leader,
-        // Its Raft thread has not noticed the next leader.
+        // A leader that cannot serve may have been replaced without its Raft thread noticing, so it
+        // is not shown as the leader.
         Role::Leader => ReplicaRole::Follower,
     }
 }

@@ -55,15 +55,21 @@ pub(super) struct ServiceFacts {
 
 pub(super) enum ServiceState {
     Routed(ServiceView),
-    /// The revision and the groups of a service without a route. It has no view.
-    Unrouted(u64, Tallies),
+    /// A service without a route has no view, so its revision and its groups are kept here.
+    Unrouted {
+        revision: u64,
+        groups: Tallies,
+    },
 }
 
 impl ServiceState {
     pub(super) fn new(service: &Service) -> ServiceState {
         match service.view() {
             Some(view) => ServiceState::Routed(view),
-            None => ServiceState::Unrouted(service.revision().0, service.tally()),
+            None => ServiceState::Unrouted {
+                revision: service.revision().0,
+                groups: service.tally(),
+            },
         }
     }
 }
@@ -79,7 +85,8 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
     let mut rejecting = lists::third_party_callers(name, &facts.callers);
     rejecting.retain(|caller| !caller.refusal.is_empty());
 
-    // The replicas have either counted the callers or listed them, so one of the two parts is 0.
+    // The replicas have either counted the callers or listed them, but never both. So adding the
+    // listed callers to the counts does not count a caller twice.
     let mut count = facts.callers.count(name);
     count.callers += facts.acks.callers;
     count.confirmed += facts.acks.confirmed();
@@ -110,13 +117,14 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
             }
             described
         }
-        ServiceState::Unrouted(revision, groups) => {
+        ServiceState::Unrouted { revision, groups } => {
             unrouted(name, *revision, groups, &details.stored, &callers.count)
         }
     };
     service_health::sum_up(described)
 }
 
+/// Describes a service that has a route.
 fn routed(
     view: &ServiceView,
     load: &ServiceLoad,
@@ -131,55 +139,7 @@ fn routed(
     };
     let is_settled = details.settles_within.is_zero();
 
-    let groups = view.groups.iter();
-    let by_weight = |group: &GroupName| {
-        if is_scraped {
-            load_of(group).calls
-        } else {
-            load.by_weight(&Some(group.clone()), |load| load.calls)
-        }
-    };
-    // The sum is a u128, because a caller can report huge counts.
-    let calls_in_all: u128 = groups
-        .clone()
-        .map(|(group, _)| u128::from(by_weight(group)))
-        .sum();
-
-    let mut tallies: BTreeMap<&GroupName, Tally> = BTreeMap::new();
-    for instance in view.instances.iter() {
-        tallies.entry(instance.group()).or_default().count(instance);
-    }
-
-    let groups = groups.map(|(group, state)| {
-        let tally = tallies.get(group).copied().unwrap_or_default();
-        let state = if details.stored.retiring.contains(group) {
-            GroupState::Retiring
-        } else {
-            *state
-        };
-        let status = group_status(group, state, tally, view.route.weights.get(group));
-        let mut status = with_load(status, load_of(group));
-        if is_scraped {
-            status.latency_estimate = mean_latency(&load_of(group), true);
-        }
-
-        let share = (u128::from(by_weight(group)) * u128::from(WHOLE))
-            .checked_div(calls_in_all)
-            .and_then(|share| u32::try_from(share).ok());
-        GroupStatus {
-            direct_calls: status.calls.saturating_sub(by_weight(group)),
-            observed_basis_points: if is_settled { share } else { None },
-            gone_for: details
-                .stored
-                .gone
-                .get(group)
-                .copied()
-                .map(convert::duration),
-            ..status
-        }
-    });
-    let groups: Vec<GroupStatus> = groups.collect();
-
+    let groups = group_statuses(view, load, details, load_of);
     let alarms = alarms::service::alarms(view, &groups, load, details, callers);
     let requests: Rate = loads.values().map(Rate::from_requests).sum();
     DescribeResponse {
@@ -208,6 +168,77 @@ fn routed(
         rollout: details.stored.rollout.clone(),
         ..DescribeResponse::default()
     }
+}
+
+/// Describes each group of a view, with its load. `load_of` returns the load that is shown for a
+/// group.
+fn group_statuses(
+    view: &ServiceView,
+    load: &ServiceLoad,
+    details: &ServiceDetails,
+    load_of: impl Fn(&GroupName) -> Load,
+) -> Vec<GroupStatus> {
+    let stored = &details.stored;
+    let is_scraped = load.is_scraped();
+    let is_settled = details.settles_within.is_zero();
+    let tallies = tally_groups(view);
+
+    // Only the calls that followed the weights count for the share of a group. Scraped calls do
+    // not say how they were routed, so all of them count.
+    let weighted_calls = |group: &GroupName| {
+        if is_scraped {
+            load_of(group).calls
+        } else {
+            load.by_weight(&Some(group.clone()), |load| load.calls)
+        }
+    };
+    // The sum is a u128, because a caller can report huge counts.
+    let total_calls: u128 = view
+        .groups
+        .iter()
+        .map(|(group, _)| u128::from(weighted_calls(group)))
+        .sum();
+
+    let statuses = view.groups.iter().map(|(group, state)| {
+        let tally = tallies.get(group).copied().unwrap_or_default();
+        let state = if stored.retiring.contains(group) {
+            GroupState::Retiring
+        } else {
+            *state
+        };
+        let status = group_status(group, state, tally, view.route.weights.get(group));
+
+        let mut status = with_load(status, load_of(group));
+        if is_scraped {
+            status.latency_estimate = mean_latency(&load_of(group), is_scraped);
+        }
+
+        let calls = weighted_calls(group);
+        let share = basis_points(calls, total_calls);
+        GroupStatus {
+            direct_calls: status.calls.saturating_sub(calls),
+            // Soon after a change of the route, the counted calls still show the earlier shares.
+            observed_basis_points: if is_settled { share } else { None },
+            gone_for: stored.gone.get(group).copied().map(convert::duration),
+            ..status
+        }
+    });
+    statuses.collect()
+}
+
+/// Counts the instances of each group of a view.
+fn tally_groups(view: &ServiceView) -> BTreeMap<&GroupName, Tally> {
+    let mut tallies: BTreeMap<&GroupName, Tally> = BTreeMap::new();
+    for instance in view.instances.iter() {
+        tallies.entry(instance.group()).or_default().count(instance);
+    }
+    tallies
+}
+
+/// The share of `calls` in `total_calls`. `None` if there were no calls at all.
+fn basis_points(calls: u64, total_calls: u128) -> Option<u32> {
+    let share = (u128::from(calls) * u128::from(WHOLE)).checked_div(total_calls)?;
+    u32::try_from(share).ok()
 }
 
 /// Describes a service that has no route, because none of its instances was ready yet.
@@ -250,14 +281,12 @@ fn group_status(group: &GroupName, state: GroupState, tally: Tally, weight: u32)
     }
 }
 
-/// Scraped calls have the sum of their latencies, but no histogram.
+/// The mean latency of a load, unless it is zero or unknown. Scraped calls have no histogram, so
+/// their mean is the sum of their latencies divided by the number of successes.
 fn mean_latency(load: &Load, is_scraped: bool) -> Option<prost_types::Duration> {
-    let of_scraped = || {
-        load.latency_total
-            .checked_div(load.successes().try_into().ok()?)
-    };
     let mean = if is_scraped {
-        of_scraped()
+        let successes: u32 = load.successes().try_into().ok()?;
+        load.latency_total.checked_div(successes)
     } else {
         load.mean_latency()
     };

@@ -50,14 +50,7 @@ pub(crate) fn describe(
 
     let time = |intervals: u32| interval(plan).saturating_mul(intervals);
     let step_time = |step| convert::duration(time(Step::new(plan, step).intervals));
-    let teardown_after = if rollout.awaits_teardown {
-        plan.teardown_after_seconds
-    } else {
-        None
-    };
-    let teardown_in = teardown_after.map(|seconds| {
-        Duration::from_secs(seconds.into()).saturating_sub(time(checkpoint.elapsed_intervals))
-    });
+    let teardown_in = time_until_teardown(rollout, time(checkpoint.elapsed_intervals));
 
     let (cause, message) = explanation(rollout, &checkpoint);
     v1::Rollout {
@@ -88,7 +81,17 @@ pub(crate) fn describe(
     }
 }
 
-/// Selects the checkpoint whose values are shown, and clears those that are out of date.
+/// The time that is left until the teardown, after `elapsed` has passed. `None` if no teardown is
+/// planned.
+fn time_until_teardown(rollout: &Rollout, elapsed: Duration) -> Option<Duration> {
+    if !rollout.awaits_teardown {
+        return None;
+    }
+    let seconds = rollout.plan.teardown_after_seconds?;
+    Some(Duration::from_secs(seconds.into()).saturating_sub(elapsed))
+}
+
+/// Selects the checkpoint whose values are shown, and clears the values that are out of date.
 fn shown_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> RolloutCheckpoint {
     let mut checkpoint = match current {
         Some(current) if rollout.is_open() => current,
@@ -106,7 +109,8 @@ fn shown_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> Ro
     checkpoint
 }
 
-/// The cause and the message. The checkpoint has newer numbers than the replicated state.
+/// The cause and the message that explain the state of a rollout. The reason to wait in the
+/// checkpoint is preferred, because it has newer numbers than the replicated state.
 fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::RolloutCause, String) {
     let cause = cause_to_wire(rollout.finding.cause);
     let message = &rollout.finding.message;

@@ -1,7 +1,7 @@
 //! Gathers the state of services from the registry and from all replicas.
 //!
-//! Each status comes from here: that of one service, the list of all, the console and the metrics.
-//! So they cannot disagree about an alarm. `describe.rs` turns the facts into a description.
+//! The status of one service, the list of all services, the console and the metrics all come from
+//! here, so they cannot disagree about an alarm. `describe.rs` turns the facts into a description.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,12 +13,13 @@ use trimtab_load::service_load::ClusterLoad;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::v1::{
-    DescribeAllRequest, DescribeAllResponse, DescribeRequest, DescribeResponse, MassExpiry,
+    DescribeAllRequest, DescribeAllResponse, DescribeRequest, DescribeResponse, MassExpiry, Rollout,
 };
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
+use crate::callers::cluster_acks::ClusterAcks;
 use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::Monitor;
@@ -34,13 +35,15 @@ use crate::wall_clock;
 /// The services of one gathering.
 #[derive(Clone)]
 enum Scope {
-    /// The replicas name each caller, and send the calls by method and status.
+    /// One service. The replicas name each caller, and send the calls by method and status.
     One(ServiceName),
-    /// The replicas only count callers and calls, because the lists of many services are too large.
+    /// At most `limit` services whose names follow `after`. The replicas only count callers and
+    /// calls, because the lists of many services are too large.
     Page { after: String, limit: usize },
 }
 
-/// The services of a scope at one revision. The lists have the same order.
+/// The services of a scope at one revision. Each list has one entry for each service, in the same
+/// order.
 #[derive(Default)]
 struct Selected {
     registry: Registry,
@@ -86,7 +89,8 @@ impl Monitor {
 
         let replica_alarms = alarms::replica::for_services(self, facts.possibly_stale);
         described.alarms.splice(0..0, replica_alarms);
-        // Without a quorum, one alarm about that is enough.
+        // Without a quorum, `replica_alarms` already has an alarm about that. Warnings about the
+        // callers of each silent replica would only repeat it.
         if !facts.possibly_stale {
             described.warnings = facts.acks.warnings().collect();
             described
@@ -100,7 +104,8 @@ impl Monitor {
         alarms::sort(&mut described.alarms);
         drop(describing);
 
-        // Only an incident needs the alarms of the other services.
+        // A recent status of all services is expensive to gather. It is needed only if this service
+        // is part of an incident, whose cause or symptoms are in other services.
         let is_in_incident = described.alarms.iter().any(causes::is_trouble)
             && facts.load.failed_calls.involves(&name);
         let others = if is_in_incident {
@@ -180,8 +185,8 @@ impl Monitor {
         }
 
         let others = others.into_iter().flat_map(|status| &status.services);
-        let all = others.chain(services.iter());
-        let incidents = Incidents::find(all, &facts.load.failed_calls, facts.now_ms);
+        let all_services = others.chain(services.iter());
+        let incidents = Incidents::find(all_services, &facts.load.failed_calls, facts.now_ms);
         for service in services {
             incidents.explain(service, &facts.registry, facts.now_ms);
         }
@@ -194,7 +199,9 @@ impl Monitor {
             .unwrap_or_default()
     }
 
-    /// For a single service, this also takes the lock `describing` when the replicas have answered.
+    /// Reads the services of `scope` from the registry, and asks all replicas about them. For a
+    /// single service, this also returns the guard of `describing`. That lock is taken after the
+    /// replicas have answered, so that a slow replica does not block other requests.
     async fn gather(&self, scope: Scope) -> Result<(Facts, Option<MutexGuard<'_, ()>>), Status> {
         self.cluster.require_caught_up()?;
         let possibly_stale = self.cluster.possibly_stale();
@@ -216,19 +223,9 @@ impl Monitor {
             // The check of certificates is slow with many clients, so only the first page has it.
             Scope::Page { after, .. } => (TablePeriod::Unspecified, after.is_empty()),
         };
-        let collector = &self.callers.ack_collector;
         let first_revision = revisions.first().copied();
-        let callers_and_rollout = async {
-            match &scope {
-                Scope::One(name) => tokio::join!(
-                    collector.collect(&names),
-                    self.live_rollout_of(&registry, name)
-                ),
-                Scope::Page { .. } => (collector.count(&names, revisions).await, None),
-            }
-        };
         let ((callers, live_rollout), load, of_replicas) = tokio::join!(
-            callers_and_rollout,
+            self.callers_and_rollout(&scope, &registry, &names, revisions),
             self.callers.poll_load(Some(&names), table, ASK_TIMEOUT),
             other_replicas::collect(self, &names, with_certificates),
         );
@@ -240,28 +237,9 @@ impl Monitor {
         // A page lists no callers, so only the revision of a single service matters here.
         let acks = callers.acks(&names, first_revision.unwrap_or(0));
 
-        let mut expiries: HashMap<&str, Vec<MassExpiry>> = HashMap::new();
-        for expiry in &of_replicas.mass_expiries {
-            expiries
-                .entry(&expiry.service)
-                .or_default()
-                .push(expiry.clone());
-        }
-        let services = names
-            .into_iter()
-            .zip(states)
-            .map(|(name, (state, stored))| {
-                let expiries = expiries.remove(name.as_str()).unwrap_or_default();
-                let details = ServiceDetails::new(self, &registry, &name, stored, expiries);
-                ServiceFacts {
-                    name,
-                    state,
-                    details,
-                }
-            });
-
+        let services = self.service_facts(&registry, names, states, &of_replicas.mass_expiries);
         let facts = Facts {
-            services: services.collect(),
+            services,
             registry,
             now_ms,
             possibly_stale,
@@ -272,6 +250,57 @@ impl Monitor {
             live_rollout,
         };
         Ok((facts, describing))
+    }
+
+    /// Asks all replicas for the callers of `names`. For a single service, also asks the leader for
+    /// the newest values of the live rollout.
+    async fn callers_and_rollout(
+        &self,
+        scope: &Scope,
+        registry: &Registry,
+        names: &[ServiceName],
+        route_revisions: Vec<u64>,
+    ) -> (ClusterAcks, Option<Rollout>) {
+        let collector = &self.callers.ack_collector;
+        match scope {
+            Scope::One(name) => tokio::join!(
+                collector.collect(names),
+                self.live_rollout_of(registry, name)
+            ),
+            Scope::Page { .. } => (collector.count(names, route_revisions).await, None),
+        }
+    }
+
+    /// Adds the details to each service. `states` has the same order as `names`, and
+    /// `mass_expiries` is about all of these services.
+    fn service_facts(
+        &self,
+        registry: &Registry,
+        names: Vec<ServiceName>,
+        states: Vec<(ServiceState, StoredState)>,
+        mass_expiries: &[MassExpiry],
+    ) -> Vec<ServiceFacts> {
+        let mut expiries_by_service: HashMap<&str, Vec<MassExpiry>> = HashMap::new();
+        for expiry in mass_expiries {
+            expiries_by_service
+                .entry(&expiry.service)
+                .or_default()
+                .push(expiry.clone());
+        }
+
+        let mut services = Vec::with_capacity(names.len());
+        for (name, (state, stored)) in names.into_iter().zip(states) {
+            let expiries = expiries_by_service
+                .remove(name.as_str())
+                .unwrap_or_default();
+            let details = ServiceDetails::new(self, registry, &name, stored, expiries);
+            services.push(ServiceFacts {
+                name,
+                state,
+                details,
+            });
+        }
+        services
     }
 
     /// The recent calls to some services, from the replicas that answer `within` this time.

@@ -22,9 +22,14 @@ use crate::wall_clock;
 
 const ROLLOUTS_MAX: usize = 100;
 
-/// The most changes in an overview, and their highest age.
+/// Maximum number of changes in an overview.
 const CHANGES_MAX: usize = 20;
+
+/// An overview leaves out changes that are older than this.
 const CHANGE_AGE_MS_MAX: u64 = 3_600_000;
+
+/// A shorter search matches only the names of services, not their instances.
+const INSTANCE_SEARCH_LEN_MIN: usize = 2;
 
 /// The descriptions of all services.
 #[derive(Debug)]
@@ -32,27 +37,28 @@ pub(crate) struct RegistryStatus {
     pub(super) began: Instant,
     /// The wall clock at `began`.
     pub(crate) at_ms: u64,
-    /// The most urgent first, then by name.
+    /// The services, sorted by urgency and then by name.
     pub(crate) services: Vec<DescribeResponse>,
     /// Alarms about the registry.
     pub(crate) alarms: Vec<Alarm>,
     possibly_stale: bool,
     rollouts: Vec<Rollout>,
-    /// Searches read this, because the descriptions have no instances.
+    /// The registry at that time. Searches read it, because the descriptions have no instances.
     registry: Registry,
 }
 
 /// Selects a page of services.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct Selection {
-    /// A part of the name of a service. From 2 characters on, also of a group, an instance, an
-    /// address or metadata.
+    /// A part of the name of a service. A text of 2 characters or more also matches a part of a
+    /// group, an instance, an address or metadata.
     pub(crate) search: String,
     pub(crate) offset: usize,
     pub(crate) limit: usize,
     /// Includes the services that had no instance for a day.
     pub(crate) all: bool,
-    /// `None`: the most urgent first, then by name. Unhealthy services are always first.
+    /// The column to sort by. With `None`, services are sorted by urgency and then by name.
+    /// Unhealthy services are always first.
     pub(crate) sort: Option<Column>,
     pub(crate) descending: bool,
 }
@@ -71,14 +77,14 @@ pub(crate) enum Column {
 
 impl Column {
     fn compare(self, a: &DescribeResponse, b: &DescribeResponse) -> Ordering {
-        let [of_a, of_b] = [a, b].map(|service| service.totals.unwrap_or_default());
+        let [a_totals, b_totals] = [a, b].map(|service| service.totals.unwrap_or_default());
         let failed = |totals: ServiceTotals| totals.errors as f64 / totals.calls.max(1) as f64;
         match self {
             Self::Service => a.service.cmp(&b.service),
-            Self::Ready => of_a.ready.cmp(&of_b.ready),
+            Self::Ready => a_totals.ready.cmp(&b_totals.ready),
             Self::Callers => a.callers.cmp(&b.callers),
-            Self::Calls => of_a.calls.cmp(&of_b.calls),
-            Self::Failed => failed(of_a).total_cmp(&failed(of_b)),
+            Self::Calls => a_totals.calls.cmp(&b_totals.calls),
+            Self::Failed => failed(a_totals).total_cmp(&failed(b_totals)),
         }
     }
 }
@@ -96,22 +102,23 @@ impl Monitor {
         let began = Instant::now();
         let at_ms = wall_clock::now_ms();
 
-        let mut all = self.describe_all(DescribeAllRequest::default()).await?;
-        while all.more
-            && let Some(last) = all.services.last()
+        let mut described = self.describe_all(DescribeAllRequest::default()).await?;
+        while described.more
+            && let Some(last) = described.services.last()
         {
             let after = last.service.clone();
             let page = self
                 .describe_all(DescribeAllRequest { after, limit: 0 })
                 .await?;
-            all.services.extend(page.services);
-            all.possibly_stale |= page.possibly_stale;
-            all.more = page.more;
+            described.services.extend(page.services);
+            described.possibly_stale |= page.possibly_stale;
+            described.more = page.more;
         }
-        sort_by_urgency(&mut all.services);
+        sort_by_urgency(&mut described.services);
 
-        // A service has no ended rollout after its route has changed again.
-        let current: HashSet<u64> = all
+        // The description of a service drops an ended rollout when the route changes again. Such a
+        // rollout is out of date, so the overview leaves it out too.
+        let current: HashSet<u64> = described
             .services
             .iter()
             .flat_map(|service| &service.rollout)
@@ -124,19 +131,19 @@ impl Monitor {
             registry: self.cluster.raft.registry(),
             began,
             at_ms,
-            services: all.services,
-            alarms: all.alarms,
-            possibly_stale: all.possibly_stale,
+            services: described.services,
+            alarms: described.alarms,
+            possibly_stale: described.possibly_stale,
             rollouts,
         })
     }
 }
 
 impl RegistryStatus {
-    /// The alarms of all services, and those of the registry.
+    /// The alarms of all services, and the alarms about the registry.
     pub(super) fn all_alarms(&self) -> impl Iterator<Item = &Alarm> + Clone {
-        let of_services = self.services.iter().flat_map(|service| &service.alarms);
-        of_services.chain(&self.alarms)
+        let service_alarms = self.services.iter().flat_map(|service| &service.alarms);
+        service_alarms.chain(&self.alarms)
     }
 
     fn recent_changes(&self) -> Vec<RouteChange> {
@@ -156,7 +163,7 @@ impl RegistryStatus {
     }
 
     fn has_instance_with(&self, service: &DescribeResponse, search: &str) -> bool {
-        if search.len() < 2 {
+        if search.len() < INSTANCE_SEARCH_LEN_MIN {
             return false;
         }
         let name = service.service.parse().ok();
@@ -204,7 +211,7 @@ impl RegistryStatus {
             found.sort_by(|a, b| match (is_unhealthy(a), is_unhealthy(b)) {
                 (false, false) if selection.descending => column.compare(b, a),
                 (false, false) => column.compare(a, b),
-                (of_a, of_b) => of_b.cmp(&of_a),
+                (a_is_unhealthy, b_is_unhealthy) => b_is_unhealthy.cmp(&a_is_unhealthy),
             });
         }
 

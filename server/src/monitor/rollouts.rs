@@ -124,8 +124,8 @@ impl Monitor {
             .pop()
     }
 
-    /// The registry with all changes so far, or a copy that may be stale and `true`. A script must
-    /// not get the rollout before the one that it has just started.
+    /// Returns the registry, and whether it may be stale. This waits for all earlier changes if it
+    /// can. Otherwise a script that has just started a rollout could get the previous one.
     async fn current_registry(&self) -> Result<(Registry, bool), Status> {
         self.cluster.require_caught_up()?;
         let is_current = !self.cluster.possibly_stale()
@@ -141,7 +141,8 @@ impl Monitor {
         }
     }
 
-    /// Only a replica with a leader knows that a rollout does not exist.
+    /// The error for a rollout that was not found. Only a replica with a leader knows that the
+    /// rollout does not exist, so a stale replica answers with UNAVAILABLE.
     fn missing(&self, rejection: Rejection, possibly_stale: bool) -> Status {
         if !possibly_stale {
             return from_rejection(rejection);
@@ -165,7 +166,9 @@ impl Monitor {
             .await;
 
         let described = rollouts.iter().map(|rollout| {
-            let checkpoint = current.as_mut().and_then(|all| all.remove(&rollout.id.0));
+            let checkpoint = current
+                .as_mut()
+                .and_then(|checkpoints| checkpoints.remove(&rollout.id.0));
             let mut described = describe(registry, rollout, checkpoint, only);
             if current.is_none() && rollout.is_live() {
                 let warning = "no leader answered, so these values are from its last checkpoint";
@@ -176,7 +179,7 @@ impl Monitor {
         described.collect()
     }
 
-    /// `None` if no leader answered.
+    /// The leader's current checkpoints of these rollouts. `None` if no leader answered.
     async fn leader_checkpoints(&self, ids: Vec<u64>) -> Option<Checkpoints> {
         let leader = self.cluster.raft.status().borrow().leader();
         if ids.is_empty() || leader == Some(self.cluster.id) {
@@ -192,6 +195,8 @@ impl Monitor {
         Some(answer.ok()?.checkpoints)
     }
 
+    /// Adds a warning for each service of a rollout whose callers report nothing, unless its
+    /// instances have metrics. Adds none if the replicas do not answer in time.
     pub(crate) async fn warn_of_dns_callers(&self, rollout: &mut v1::Rollout) {
         let names = rollout.targets.iter().map(|target| target.service.parse());
         let services: Vec<ServiceName> = names.flatten().collect();

@@ -36,27 +36,27 @@ impl Monitor {
     }
 }
 
-/// The sources that have instances or are connected, if this replica leads. Only the instances of
-/// the wanted ones are counted.
+/// The sources that have instances or are connected, if this replica leads. Sources that
+/// `is_wanted` rejects are left out before their instances are counted.
 pub(super) fn statuses(
     monitor: &Monitor,
     is_wanted: fn(&SourceStatus) -> bool,
 ) -> Vec<SourceStatus> {
     let registry = monitor.cluster.raft.registry();
-    let mut all = monitor
+    let mut statuses = monitor
         .instances
         .sources
         .statuses(Instant::now(), registry.sources());
-    for (name, status) in &mut all {
+    for (name, status) in &mut statuses {
         status.silent_namespaces = silent_namespaces(monitor, &registry, name);
     }
 
-    let wanted = all.into_iter().filter(|(_, status)| is_wanted(status));
+    let wanted = statuses.into_iter().filter(|(_, status)| is_wanted(status));
     let counted = wanted.map(|(name, status)| {
         let instances = registry.services_of(&name).flat_map(Service::instances);
-        let own = instances.filter(|instance| instance.is_of_source(&name));
+        let imported = instances.filter(|instance| instance.is_of_source(&name));
         SourceStatus {
-            instances: own.count() as u32,
+            instances: imported.count() as u32,
             ..status
         }
     });
@@ -68,6 +68,7 @@ pub(super) fn statuses(
         .collect()
 }
 
+/// The namespaces that a source cannot read or does not watch, with their numbers of instances.
 fn silent_namespaces(
     monitor: &Monitor,
     registry: &Registry,
@@ -101,6 +102,7 @@ fn silent_namespaces(
         }
     }
 
+    // A namespace that is not watched matters only if it still has instances.
     silent.retain(|namespace| namespace.instances > 0 || !namespace.problem.is_empty());
     silent
 }

@@ -18,7 +18,8 @@ const ENTRIES_MAX: usize = 20_000;
 
 #[derive(Debug, Default)]
 pub struct Timeline {
-    /// False while the replica applies old entries of its log. Their time is not known.
+    /// False while the replica applies old entries of its log. The time of those entries is not
+    /// known, so they are not recorded.
     is_recording: AtomicBool,
     entries: Mutex<Entries>,
     changes: AtomicU64,
@@ -27,7 +28,7 @@ pub struct Timeline {
 
 #[derive(Debug, Default)]
 struct Entries {
-    /// Oldest first.
+    /// The entries of each service, the oldest first.
     by_service: HashMap<ServiceName, VecDeque<Entry>>,
     len: usize,
     next_number: u64,
@@ -48,7 +49,7 @@ enum Subject {
 }
 
 impl Timeline {
-    /// Call it when the replica has caught up.
+    /// Starts to record events. Call this when the replica has caught up.
     pub(crate) fn start(&self) {
         self.is_recording.store(true, Ordering::Relaxed);
     }

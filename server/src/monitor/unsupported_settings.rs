@@ -12,7 +12,8 @@ use crate::callers::kind;
 /// Maximum number of callers that are named for one setting and kind.
 const NAMES_MAX: usize = 5;
 
-/// Maximum number of kinds that are listed for one setting. A caller chooses its kind.
+/// Maximum number of kinds that are listed for one setting. Callers choose the name of their kind,
+/// so there can be any number of kinds.
 const KINDS_MAX: usize = 20;
 
 /// A part of a route that some callers cannot obey.
@@ -127,7 +128,8 @@ impl Setting {
             _ if profile.follows_only_weights => {
                 Some("it follows only the weights and the fallback")
             }
-            // The zone of a caller without an id is not known.
+            // An ack without a caller id leaves out the zone too, so its empty zone does not mean
+            // that none is set.
             Setting::PreferZone => (caller.zone.is_empty() && !caller.caller_id.is_empty())
                 .then_some("no zone is set, so calls go to all zones"),
             Setting::Balancing if policy.balancing == Balancing::LeastLoaded => profile

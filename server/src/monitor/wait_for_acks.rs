@@ -21,6 +21,7 @@ use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::Monitor;
 
+/// Maximum number of callers that one answer lists as behind.
 const LAGGARDS_MAX: usize = 100;
 /// Minimum time between two requests to the replicas.
 const ROUND_EVERY: Duration = Duration::from_millis(10);
@@ -70,7 +71,10 @@ impl Monitor {
         // client reads nothing. Its requests to other replicas would then stay unread, and block
         // the connections to them.
         Ok(stream::unfold(wait, |mut wait| async move {
-            let next = tokio::spawn(async move { Some((wait.next().await?, wait)) });
+            let next = tokio::spawn(async move {
+                let answer = wait.next().await?;
+                Some((answer, wait))
+            });
             AbortOnDropHandle::new(next).await.ok()?
         }))
     }
@@ -83,8 +87,13 @@ struct AckWait {
     revision: u64,
     collections: Option<Arc<Semaphore>>,
     opened: Instant,
-    last: Option<(AcksResponse, Instant)>,
+    last: Option<SentAnswer>,
     ended: bool,
+}
+
+struct SentAnswer {
+    answer: AcksResponse,
+    sent_at: Instant,
 }
 
 impl AckWait {
@@ -98,15 +107,17 @@ impl AckWait {
         let permit = async || self.collections.as_ref()?.acquire().await.ok();
         let (_permit, waits_for) = match permit().now_or_never() {
             Some(permit) => (permit, revision),
-            // Hundreds of instances of a service drain at once. They must not wait for slow callers
-            // one after another.
+            // No permit is free, as when hundreds of instances of a service drain at once. If each
+            // stream waited for slow callers while it holds a permit, these waits would add up. So
+            // this stream waits first, and then collects without a wait (revision 0).
             None => {
                 collector.confirmed(services, revision).await;
                 (permit().await, 0)
             }
         };
 
-        // A replica that has applied the change knows all members.
+        // A replica that has not applied the change may not know all members, and so may miss
+        // callers. Its answer must not count as complete.
         let is_behind = self.is_behind();
         let callers = collector.collect_when(services, waits_for).await;
         let mut acks = callers.acks(services, revision);
@@ -139,6 +150,8 @@ impl AckWait {
         );
     }
 
+    /// Collects acks until an answer is due: the first one, one that differs from the last, or one
+    /// after [`ANSWER_INTERVAL`]. `None` after a complete answer or an error.
     async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
         if self.ended {
             return None;
@@ -177,12 +190,15 @@ impl AckWait {
             answer.warnings.extend(late_links);
             let is_due = match &self.last {
                 None => true,
-                Some((last, at)) => *last != answer || at.elapsed() >= ANSWER_INTERVAL,
+                Some(last) => last.answer != answer || last.sent_at.elapsed() >= ANSWER_INTERVAL,
             };
             if is_due {
                 self.log_answer(&answer);
                 self.ended = answer.complete;
-                self.last = Some((answer.clone(), Instant::now()));
+                self.last = Some(SentAnswer {
+                    answer: answer.clone(),
+                    sent_at: Instant::now(),
+                });
                 return Some(Ok(answer));
             }
 
@@ -192,7 +208,8 @@ impl AckWait {
     }
 }
 
-/// Takes the acks by value: a waiting stream must not keep the list of all callers in memory.
+/// Converts the acks to a response. They are taken by value, because a waiting stream must not keep
+/// the list of all callers in memory.
 fn message(acks: Acks) -> AcksResponse {
     let laggards = acks.laggards.iter().take(LAGGARDS_MAX);
     AcksResponse {
@@ -216,7 +233,8 @@ fn message(acks: Acks) -> AcksResponse {
             .chain(acks.reasons_to_wait.iter().cloned())
             .collect(),
         absent: acks.absent,
-        // Whole seconds, because each change of the response is sent.
+        // The time is cut to whole seconds. Each change of the response is sent, so a finer time
+        // would cause an answer in every round.
         extra_wait: (!acks.extra_wait.is_zero())
             .then(|| convert::duration(Duration::from_secs(acks.extra_wait.as_secs()))),
     }

@@ -30,9 +30,11 @@ pub(crate) struct ConnectionLimit {
     sockets: Arc<Semaphore>,
     /// More sockets, for the hosts of other replicas.
     reserved: Mutex<VecDeque<(IpAddr, Arc<Semaphore>)>>,
-    /// Each also has one of `sockets`, which it frees when it is evicted.
+    /// The unfinished handshakes. Each also has a permit of `sockets`, which it frees when it is
+    /// evicted.
     handshakes: EvictionPool,
-    /// Smaller than `sockets`. The rest is for operators, replicas and handshakes.
+    /// The connections of tenants. This pool is smaller than `sockets`, so that permits remain for
+    /// operators, replicas and handshakes.
     tenants: EvictionPool,
     /// The connections of the HTTP port. This pool also bounds the handshakes of that port.
     http: EvictionPool,
@@ -80,7 +82,8 @@ impl ConnectionLimit {
         reserved.push_back((host, Arc::new(Semaphore::new(CONNECTIONS_PER_REPLICA_HOST))));
     }
 
-    /// If no permit is free, an unfinished handshake loses its own.
+    /// Acquires the permit for a socket. If none is free, an unfinished handshake is evicted, and
+    /// its permit is used.
     pub(super) async fn acquire_socket(&self, host: IpAddr) -> Option<OwnedSemaphorePermit> {
         let free = Arc::clone(&self.sockets).try_acquire_owned().ok();
         match free.or_else(|| self.acquire_reserved(host)) {
@@ -93,14 +96,15 @@ impl ConnectionLimit {
         }
     }
 
-    /// Under memory pressure, the pool shrinks to its minimum.
+    /// Acquires the permit for a handshake. Under memory pressure, the number of unfinished
+    /// handshakes shrinks to its minimum.
     pub(super) async fn acquire_handshake(
         &self,
         host: IpAddr,
         is_under_pressure: bool,
     ) -> Option<Permit> {
         if is_under_pressure && self.handshakes.held() > HANDSHAKES_MIN {
-            // One for the new handshake, and one to shrink.
+            // One eviction makes room for the new handshake. The second lowers their number.
             self.handshakes.evict();
             self.handshakes.evict();
         }

@@ -18,7 +18,7 @@ use crate::net::admission::pressure_level::MemoryPressure;
 /// connection, because it first sends the reason.
 #[derive(Debug)]
 pub(super) struct UnresponsiveTimeout {
-    /// Set while the socket is full.
+    /// The timeout of the blocked write. It is set while the socket is full.
     blocked: Option<Pin<Box<Sleep>>>,
     last_read: Instant,
 }
@@ -35,7 +35,8 @@ pub(super) async fn must_be_cut_off(connection: &Connection) {
             return;
         }
     }
-    // The memory of the process is not known.
+    // The wait fails only if the sender of the pressure is dropped. The memory is then not known,
+    // so the client is never cut off.
     pending().await
 }
 

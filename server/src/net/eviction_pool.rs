@@ -58,7 +58,8 @@ impl EvictionPool {
     }
 
     /// Acquires a permit for a long connection. It evicts only from an owner that then still has at
-    /// least as many as `owner`, so that clients do not replace each other again and again.
+    /// least as many permits as `owner`. Otherwise clients would replace each other again and
+    /// again.
     pub(super) async fn acquire_fair_share(&self, owner: Owner) -> Option<Permit> {
         let held = self.holders.lock().by_owner.get(&owner).map(BTreeMap::len);
         let with_new = held.unwrap_or(0) + 1;
@@ -103,10 +104,10 @@ impl EvictionPool {
     fn evict_above(&self, held: usize) -> bool {
         let mut holders = self.holders.lock();
         let owners = holders.by_owner.values_mut();
-        let most = owners
+        let largest_owner = owners
             .filter(|owned| owned.len() > held)
             .max_by_key(|owned| (owned.len(), Reverse(owned.keys().next().copied())));
-        most.and_then(BTreeMap::pop_first).is_some()
+        largest_owner.and_then(BTreeMap::pop_first).is_some()
     }
 }
 
@@ -114,7 +115,8 @@ impl Permit {
     /// Returns when a new connection needs the permit.
     pub(crate) async fn evicted(&mut self) {
         if !self.evicted.is_terminated() {
-            // Nothing is ever sent.
+            // Nothing is ever sent. The pool evicts a holder by dropping the sender, so the error
+            // is the signal.
             let _ = (&mut self.evicted).await;
         }
     }
@@ -135,7 +137,11 @@ impl Drop for Permit {
 /// Waits until an evicted connection has closed. So its memory and its socket are free first.
 pub(super) async fn wait_for_evicted(permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
     let acquired = timeout(EVICTION_TIMEOUT, Arc::clone(permits).acquire_owned());
-    acquired.await.ok()?.ok()
+    match acquired.await {
+        Ok(Ok(permit)) => Some(permit),
+        // No permit became free in time, or the semaphore is closed.
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
 #[cfg(test)]

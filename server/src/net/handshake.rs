@@ -55,6 +55,7 @@ pub(super) async fn handshake(
         )),
         Err(error) => {
             debug!(%from, %error, "TLS handshake failed");
+            // Only the refusal of a known identity gets a line in the audit file.
             let refused = error.get_ref()?.downcast_ref::<RefusedClient>()?;
             audit.request(|| ClientRequest {
                 identity: refused.identity.to_string(),

@@ -74,7 +74,7 @@ impl Http {
             None => Either::Right(
                 http1::Builder::new()
                     .timer(TokioTimer::new())
-                    // Eureka's client finds headers only in this case.
+                    // Eureka's client finds a header only if its name is in title case.
                     .title_case_headers(matches!(self.port, Port::Eureka { .. }))
                     .header_read_timeout(IDLE_TIMEOUT)
                     .max_buf_size(HEAD_BYTES_MAX)
@@ -106,7 +106,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
         match self.0.clone() {
             None => tokio::spawn(stream),
             Some(quota) => {
-                // Otherwise the task would have room for the stream three times.
+                // The stream is boxed, because the task would otherwise have room for it three
+                // times.
                 let stream = Box::pin(stream);
                 tokio::spawn(async move { quota.run_task(stream).await })
             }

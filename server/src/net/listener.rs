@@ -52,9 +52,10 @@ struct Listener {
 #[derive(Default)]
 struct Permits {
     _socket: Option<OwnedSemaphorePermit>,
-    /// Until the handshake is done.
+    /// The permit for the TLS handshake. It is released when the handshake is done.
     handshake: Option<Permit>,
-    /// `None`: no other connection can replace this one.
+    /// The permit that another connection can take over. `None` if this connection cannot be
+    /// evicted.
     evictable: Option<Permit>,
 }
 
@@ -102,14 +103,16 @@ impl Listener {
             // of open connections. The others wait in the accept queue, where they cost nothing.
             yield_now().await;
 
-            // It waits before it tries again when there are no file descriptors.
+            // Unlike Tokio's `accept`, axum's returns no error. It waits and tries again, for
+            // example when the process has no free file descriptor.
             let (socket, from) = axum::serve::Listener::accept(sockets).await;
             let Some(permits) = self.acquire(from).await else {
                 self.count(Close::Limit);
                 continue;
             };
 
-            // These fail only for a connection that is closed already.
+            // Setting an option fails only if the connection is closed already, so errors are
+            // ignored.
             let _ = socket.set_nodelay(true);
             let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_TIME);
             let _ =
@@ -125,6 +128,8 @@ impl Listener {
         }
     }
 
+    /// Acquires the permits that a new connection needs before its client is known. Returns `None`
+    /// if the connection must be refused.
     async fn acquire(&self, from: SocketAddr) -> Option<Permits> {
         let limit = &self.acceptor.limit;
         let host = from.ip().to_canonical();
@@ -159,7 +164,8 @@ impl Listener {
         Some(permits)
     }
 
-    /// Identifies the client. If it may stay, starts the task that serves it.
+    /// Identifies the client, and starts the task that serves it. Returns an error if the client is
+    /// not trusted or gets no permit.
     async fn open(
         self: &Arc<Self>,
         socket: TcpStream,
@@ -174,32 +180,13 @@ impl Listener {
                 let client = ClientConnection::plain_text(from);
                 (Either::Right(socket), acceptor.connections.add(client))
             }
-            Some(tls) => {
-                let before = tls.credentials.current();
-                let (socket, client) = tokio::select! {
-                    biased;
-                    () = evicted(&mut permits.handshake) => return Err(Close::HandshakeEvicted),
-                    () = evicted(&mut permits.evictable) => return Err(Close::Evicted),
-                    done = handshake(socket, from, port, tls, &acceptor.audit) => {
-                        done.ok_or(Close::HandshakeFailed)?
-                    }
-                };
-                permits.handshake = None;
-
-                // Before it was listed, the client may have been revoked, or its CA removed.
-                let entry = acceptor.connections.add(client);
-                let now = tls.credentials.current();
-                let is_trusted = Arc::ptr_eq(&before, &now) || entry.client.is_accepted_by(&now);
-                if !is_trusted || entry.client.is_revoked(&tls.credentials) {
-                    return Err(Close::Certificate);
-                }
-                (socket, entry)
-            }
+            Some(tls) => self.open_tls(socket, from, tls, &mut permits).await?,
         };
 
         if port == Port::Http {
             entry.client.add_use(|| "HTTP".to_owned());
-            // Clients without a certificate can evict any connection of the port's own pool.
+            // Clients without a certificate can evict any connection of the port's own pool. So a
+            // client with a certificate changes to permits of the main port, if any are free.
             if let Some(protected) = self.acquire_as_identity(&entry.client).await {
                 permits = protected;
             }
@@ -218,7 +205,44 @@ impl Listener {
         Ok(())
     }
 
-    /// The socket is boxed, because otherwise the task would have room for it several times.
+    /// Runs the TLS handshake, and adds the client to the open connections. Another connection can
+    /// evict this one during the handshake.
+    async fn open_tls(
+        &self,
+        socket: TcpStream,
+        from: SocketAddr,
+        tls: &TlsSettings,
+        permits: &mut Permits,
+    ) -> Result<(ServerStream, Entry), Close> {
+        let acceptor = &self.acceptor;
+        let port = self.http.port;
+
+        let before = tls.credentials.current();
+        let (socket, client) = tokio::select! {
+            biased;
+            () = evicted(&mut permits.handshake) => return Err(Close::HandshakeEvicted),
+            () = evicted(&mut permits.evictable) => return Err(Close::Evicted),
+            done = handshake(socket, from, port, tls, &acceptor.audit) => {
+                done.ok_or(Close::HandshakeFailed)?
+            }
+        };
+        permits.handshake = None;
+
+        // A revocation or the removal of a CA closes only connections that are listed. One that
+        // happened during the handshake has missed this client, so the client is checked again
+        // after it is listed.
+        let entry = acceptor.connections.add(client);
+        let after = tls.credentials.current();
+        let is_trusted = Arc::ptr_eq(&before, &after) || entry.client.is_accepted_by(&after);
+        if !is_trusted || entry.client.is_revoked(&tls.credentials) {
+            return Err(Close::Certificate);
+        }
+
+        Ok((socket, entry))
+    }
+
+    /// Serves the connection until it ends or must be closed. The socket is boxed, because the task
+    /// would otherwise have room for it several times.
     async fn serve(
         self: Arc<Self>,
         socket: Box<ServerStream>,
@@ -244,6 +268,7 @@ impl Listener {
     }
 }
 
+/// Returns when the permit is evicted. Without a permit, it never returns.
 async fn evicted(permit: &mut Option<Permit>) {
     match permit {
         Some(permit) => permit.evicted().await,

@@ -29,7 +29,7 @@ const OPENING_BUFFER_BYTES: usize = 1_024;
 pub(super) struct Socket<S> {
     socket: S,
     flush: Flush,
-    /// `None` after the first request.
+    /// The bytes up to the first request. `None` after the first request.
     opening: Option<Opening>,
     accepted: Instant,
     /// The time at which the connection is closed, unless a request comes.
@@ -118,7 +118,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // The task of a connection reads first each time it runs.
+        // The task of a connection reads first each time it runs. So a read after a flush marks a
+        // new run, whose first write must wait for the other ready tasks again.
         if self.flush == Flush::Flushed {
             self.flush = Flush::Idle;
         }

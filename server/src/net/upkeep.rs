@@ -29,7 +29,8 @@ pub(super) async fn end_old_connections(net: Arc<Net>) {
         {
             let clients = net.connections.clients();
             let now = Arc::clone(now);
-            // To verify thousands of certificates takes a second.
+            // Verifying thousands of certificates takes a second, so it must not run on a thread of
+            // the runtime.
             let _ = spawn_blocking(move || {
                 for client in &clients {
                     if !client.is_accepted_by(&now) {

@@ -72,7 +72,8 @@ pub async fn bootstrap(
 ) -> Result<Bootstrapped, BootstrapError> {
     let identity = storage.identity();
     if identity.cluster_id != 0 {
-        // The data directory was restored, so there is nothing to rejoin.
+        // The data directory belongs to a cluster, so there is nothing to rejoin. A marker may be
+        // left from a time when the directory was empty, before its data was put back.
         markers.remove_rejoin()?;
         return Ok(Bootstrapped {
             listener,
@@ -98,6 +99,8 @@ pub async fn bootstrap(
     match decision {
         Decision::Found(founders) => {
             start::found(storage, &founders)?;
+            // An older cluster may still know this address. The marker allows the replica to give
+            // up the new cluster if a member of the older one contacts it.
             if founders.len() == 1 && !is_new_address {
                 markers.write_new(cluster_id(&founders))?;
             }
@@ -182,7 +185,8 @@ async fn wait_for_former_cluster(
     server.set_waiting_for("members that may know it");
     let member = server.contacted(cluster_id(founders), wait).await?;
 
-    // A founder has just answered that it is in no other cluster, so its messages are old.
+    // Messages from another founder are ignored. That founder has just answered that it is in no
+    // other cluster, so its messages are from before it lost its data.
     let is_founder = founders
         .get(&member.id)
         .is_some_and(|founder| founder.address == member.address);
@@ -224,8 +228,8 @@ async fn ask_until_decided(
     acceptor: &Acceptor,
 ) -> Result<Decision, BootstrapError> {
     let ask = async |id, address: &str| {
-        let asked = identify_at(&replica.dialer, address, id, replica.id, replica.disk_id);
-        let (answer, ()) = join(asked, acceptor.limit.reserve_for_address(address)).await;
+        let request = identify_at(&replica.dialer, address, id, replica.id, replica.disk_id);
+        let (answer, ()) = join(request, acceptor.limit.reserve_for_address(address)).await;
         answer.map_err(|error| error.to_string())
     };
 
@@ -233,18 +237,20 @@ async fn ask_until_decided(
         let decision = match initial {
             InitialCluster::New(founders) => {
                 let others = founders.iter().filter(|(id, _)| **id != replica.id);
-                let asked = others.map(|(id, at)| async move { (*id, ask(*id, at).await) });
-                let answers = join_all(asked).await.into_iter().collect();
+                let requests = others.map(|(id, at)| async move { (*id, ask(*id, at).await) });
+                let answers = join_all(requests).await.into_iter().collect();
                 decide_new_cluster(replica, founders, &answers)?
             }
             InitialCluster::Join(members) => {
-                let asked = members.iter().map(|at| ask(0, at));
-                decide_join(replica, &join_all(asked).await)?
+                let requests = members.iter().map(|at| ask(0, at));
+                decide_join(replica, &join_all(requests).await)?
             }
         };
 
-        // A cluster adds no replica that is about to create another one. This is not stored: if
-        // all replicas lose their data one after another, they must create a new cluster.
+        // A cluster adds no replica whose answer lists founders, because that replica is about to
+        // create another cluster. So a replica that waits for admission leaves them out. This holds
+        // for one round only: if all replicas lose their data one after another, they must still be
+        // able to create a new cluster.
         let mut answer = identify_response(replica, initial);
         let waiting_for = match decision {
             Decision::Wait(waiting_for) => waiting_for,

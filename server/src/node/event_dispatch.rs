@@ -33,6 +33,8 @@ pub(super) struct EventDispatcher {
     pub(super) connections: OpenConnections,
     /// The start of this replica. `disruptions` counts time from then.
     pub(super) started: Instant,
+    /// The revision after the last batch of events. A route with a higher revision has changed
+    /// since.
     pub(super) published: Revision,
 }
 
@@ -48,8 +50,8 @@ impl EventDispatcher {
     /// Removes load reports of groups that ended, and notes drains and a change of the route.
     fn update_reports(&self, registry: &Registry, name: &ServiceName, before: Revision) {
         let service = registry.service(name);
-        self.callers.reports.retain_groups(name, |called| {
-            service.is_some_and(|service| match called {
+        self.callers.reports.retain_groups(name, |called_group| {
+            service.is_some_and(|service| match called_group {
                 Some(group) => service.group(group).is_some(),
                 None => true,
             })
@@ -74,16 +76,17 @@ impl EventDispatcher {
     /// instances.
     fn record_losses(&self, registry: &Registry, events: &[Event]) {
         let has_weight = |key: &LeaseKey| {
-            let service = registry.service(&key.service)?;
-            let instance = service.instance(&key.instance)?;
-            Some(service.weight(instance.group()) > 0)
+            let Some(service) = registry.service(&key.service) else {
+                return false;
+            };
+            service
+                .instance(&key.instance)
+                .is_some_and(|instance| service.weight(instance.group()) > 0)
         };
         let suspected: BTreeSet<&ServiceName> = events
             .iter()
             .filter_map(|event| match event {
-                Event::LeaseSuspected { key, .. } if has_weight(key) == Some(true) => {
-                    Some(&key.service)
-                }
+                Event::LeaseSuspected { key, .. } if has_weight(key) => Some(&key.service),
                 _ => None,
             })
             .collect();

@@ -71,6 +71,7 @@ impl Operations {
 
         let (revision, changes) = routed(&outcome);
         if changes.is_empty() {
+            // No route has changed, so there is nothing to warn about.
             notes.clear();
         }
         let unsupported = self.find_unsupported(&outcome).await;
@@ -97,8 +98,8 @@ impl Operations {
         }
 
         let before = self.cluster.raft.registry();
-        // A rollback must not wait for other replicas, so it uses a status that is some seconds
-        // old.
+        // The status only serves for warnings. A rollback must not wait for other replicas, so it
+        // uses the last status, which can be some seconds old.
         let status = self.monitor.last_status();
 
         let outcome = self
@@ -149,7 +150,8 @@ impl Operations {
             "teardown requested"
         );
 
-        // The dry run comes first, because the reasons of `apply` are more precise.
+        // A dry run comes before the guards. If both would refuse the teardown, the reason that
+        // `apply` gives is more precise.
         self.decide_for(&client, Command::Teardown(command.clone()), true)
             .await?;
         let mut notes = self
@@ -261,7 +263,8 @@ impl Operations {
         client: &Principal,
         shift: &Shift,
     ) -> Result<(Option<String>, Vec<String>), Status> {
-        // During a rollout, `apply` refuses a shift with a better reason, or it is a repair.
+        // Services with a live rollout are not checked. There, `apply` either refuses the shift
+        // with a better reason, or the shift is a repair that must not be blocked.
         let registry = self.cluster.raft.registry();
         let services: Vec<ServiceName> = shift
             .shifts
@@ -298,8 +301,9 @@ impl Operations {
             return Ok((None, warnings));
         }
 
-        // A dry run returns the resulting weights, also for an even share, and detects repeated
-        // requests. `force` skips the other guards, which are checked later.
+        // The guard needs the resulting weights, which a request for an even share does not name. A
+        // dry run returns them, and also detects a repeated request. It sets `force` to skip the
+        // other guards, which the real command checks later.
         let mut plan = shift.clone();
         plan.change.force = true;
         let changes = match self.decide_for(client, Command::Shift(plan), true).await? {
@@ -403,6 +407,7 @@ impl Operations {
             service: &teardown.service,
             group: &teardown.group,
             route_revision: route_revision.0,
+            // By default, a teardown that ends the remaining streams needs no quiet time.
             quiet: quiet.unwrap_or(if end_streams_after.is_zero() {
                 QUIET_DEFAULT
             } else {

@@ -79,8 +79,9 @@ pub(crate) fn objections(
     objections
 }
 
-/// An operator who returns to an older release is probably repairing an outage. Only faults of the
-/// last seconds are a reason to stop that.
+/// Whether a finding about `group` refuses the change. An operator who returns to an older release
+/// is probably repairing an outage. So such a return is refused only if that release has had faults
+/// in the last seconds.
 fn refuses(finding: &Finding, group: &GroupName, service: &Service) -> bool {
     let fails_now = finding.is_recent && finding.subject.kind() == Kind::ReleaseFails;
     finding

@@ -18,7 +18,8 @@ use crate::operations::Operations;
 use crate::operations::principal::Principal;
 use crate::wall_clock;
 
-/// A client tries another replica after 2.5 seconds.
+/// The time limit of a query. It is short, because a client tries another replica after 2.5
+/// seconds.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Operations {
@@ -63,8 +64,8 @@ impl Operations {
             return Ok(Vec::new());
         }
 
-        // A dry run finds the controls. A job must be able to join its running rollout also while
-        // Prometheus is down.
+        // A dry run finds the controls. If the request only joins a running rollout, no query is
+        // tried, because a deploy job must be able to join its rollout while Prometheus is down.
         let dry_run = self
             .decide_for(client, Command::StartRollout(start.clone()), true)
             .await?;

@@ -70,7 +70,8 @@ impl Operations {
         dry_run: bool,
     ) -> Result<Outcome, Status> {
         if let Some(deployer) = &client.deployer {
-            // A follower may not know a rollout that has just started.
+            // The check reads the rollouts of this replica. Without the barrier, a follower may not
+            // know a rollout that has just started, and would miss its other services.
             self.cluster.raft.operator_read_barrier().await?;
             authorize(deployer, &self.cluster.raft.registry(), &mut command)
                 .inspect_err(|status| debug!(reason = status.message(), "deployer refused"))?;
@@ -93,48 +94,51 @@ fn authorize(
         return Err(deployer.refusal("Change", None, message));
     }
 
-    let alone = |service: &ServiceName| require_owner(deployer, registry, service, "");
-    let with_rollout = |service: &ServiceName, rollout: Option<&Arc<Rollout>>| {
-        alone(service)?;
+    let require_service = |service: &ServiceName| require_owner(deployer, registry, service, "");
+    let require_with_rollout = |service: &ServiceName, rollout: Option<&Arc<Rollout>>| {
+        require_service(service)?;
         let why = format!(", which is in one rollout with {service}");
         let mut canaries = rollout.into_iter().flat_map(|rollout| &rollout.canaries);
         canaries.try_for_each(|canary| require_owner(deployer, registry, &canary.service, &why))
     };
-    // A change of weights ends a live rollout for all its services, and may roll them back.
-    let weights = |service: &ServiceName| with_rollout(service, registry.rollouts().live(service));
+    // A change of weights ends a live rollout for all its services, and may roll them back. So the
+    // client must own all of them.
+    let require_for_weights =
+        |service: &ServiceName| require_with_rollout(service, registry.rollouts().live(service));
 
     match command {
-        Command::Shift(asked) => asked
+        Command::Shift(request) => request
             .shifts
             .iter()
             .try_for_each(|shift| match shift.target {
-                Target::Keep => alone(&shift.service),
-                _ => weights(&shift.service),
+                Target::Keep => require_service(&shift.service),
+                _ => require_for_weights(&shift.service),
             }),
-        Command::Rollback(asked) => asked
+        Command::Rollback(request) => request
             .targets
             .iter()
-            .try_for_each(|target| weights(&target.service)),
-        Command::StartRollout(asked) => asked
+            .try_for_each(|target| require_for_weights(&target.service)),
+        Command::StartRollout(request) => request
             .canaries
             .iter()
-            .try_for_each(|canary| weights(&canary.service)),
-        Command::SteerRollout(asked) => {
-            // An abort also takes back a rollout that has ended.
-            let newest = registry.rollouts().without_bakes(&asked.service).next();
-            with_rollout(&asked.service, newest)?;
+            .try_for_each(|canary| require_for_weights(&canary.service)),
+        Command::SteerRollout(request) => {
+            // The newest rollout is checked even if it has ended, because an abort also takes back
+            // such a rollout.
+            let newest = registry.rollouts().without_bakes(&request.service).next();
+            require_with_rollout(&request.service, newest)?;
 
             // The release is checked first, because the id that `pin_rollout` adds would count as
             // the name of a release.
             if let Some(newest) = newest {
                 registry
-                    .check_release(newest, asked)
+                    .check_release(newest, request)
                     .map_err(|refusal| from_rejection(refusal.into()))?;
             }
-            pin_rollout(asked, newest.map(Arc::as_ref))
+            pin_rollout(request, newest.map(Arc::as_ref))
         }
-        Command::Teardown(asked) => alone(&asked.service),
-        Command::AdjustInstance(asked) => alone(&asked.service),
+        Command::Teardown(request) => require_service(&request.service),
+        Command::AdjustInstance(request) => require_service(&request.service),
         _ => Err(Status::permission_denied(format!(
             "{} cannot make this change: it needs operator/NAME",
             deployer.name()
@@ -144,7 +148,7 @@ fn authorize(
 
 fn is_for_sources(command: &Command) -> bool {
     match command {
-        Command::Shift(asked) => asked.shifts.iter().all(|shift| {
+        Command::Shift(request) => request.shifts.iter().all(|shift| {
             matches!(shift.target, Target::SwitchTo(_))
                 && shift.policy.is_none()
                 && shift.rules.is_none()
@@ -193,14 +197,14 @@ fn require_owner(
 }
 
 /// Keeps a request from steering a rollout that starts after the check.
-fn pin_rollout(asked: &mut SteerRollout, checked: Option<&Rollout>) -> Result<(), Status> {
+fn pin_rollout(request: &mut SteerRollout, checked: Option<&Rollout>) -> Result<(), Status> {
     let refusal = match checked.map(|rollout| rollout.id) {
-        Some(id) if asked.expected_id.is_none_or(|expected| expected <= id) => {
-            asked.expected_id.get_or_insert(id);
+        Some(id) if request.expected_id.is_none_or(|expected| expected <= id) => {
+            request.expected_id.get_or_insert(id);
             return Ok(());
         }
         Some(_) => RolloutRefusal::Changed,
-        None => RolloutRefusal::NoneOfService(asked.service.clone()),
+        None => RolloutRefusal::NoneOfService(request.service.clone()),
     };
     Err(from_rejection(refusal.into()))
 }

@@ -47,7 +47,8 @@ impl Operations {
             },
             reason: Reason::parse(&request.reason).map_err(from_invalid)?,
             at_ms: wall_clock::now_ms(),
-            // An operator could have registered instances of any service to escape.
+            // The revocation of an operator or a replica is always forced. Such a client could
+            // otherwise escape it by registering instances of any service.
             force: request.force
                 || identities
                     .iter()
@@ -144,8 +145,9 @@ async fn count_connections(operations: &Operations, identities: &[Identity]) -> 
         .sum()
 }
 
-/// The identities that have a role here. A certificate is accepted because of one of them. Without
-/// any, a misspelled identity would seem to be revoked.
+/// Keeps the identities that have a role here, because only those make a replica accept a
+/// certificate. Fails if none has a role. Otherwise the revocation of a misspelled identity would
+/// seem to succeed.
 fn with_role(operations: &Operations, identities: Vec<Identity>) -> Result<Vec<Identity>, Status> {
     let Some(tls) = operations.net.tls.as_deref() else {
         return Ok(identities);
@@ -183,8 +185,9 @@ fn refuse_member(operations: &Operations, identity: &Identity) -> Result<(), Sta
 
     let status = operations.cluster.raft.status();
     let members = &status.borrow().members.membership;
-    let own = Identity::parse(tls.credentials.current().identity().as_str());
-    let is_own = own.is_ok_and(|own| own.names().any(|name| name == identity.as_str()));
+    let own_identity = Identity::parse(tls.credentials.current().identity().as_str());
+    let is_own =
+        own_identity.is_ok_and(|parsed| parsed.names().any(|name| name == identity.as_str()));
     let own_role = tls.roles.role(tls.credentials.current().identity());
 
     let reason = match tls.roles.role(&identity.as_str().into()) {

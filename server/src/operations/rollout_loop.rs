@@ -31,8 +31,15 @@ use crate::wall_clock;
 /// length.
 const POLL_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// The scrapes in progress. Each ends with its time and its result.
-type Scrapes = JoinSet<(ScrapeTarget, Duration, Result<Scrape, ScrapeError>)>;
+/// The scrapes in progress.
+type Scrapes = JoinSet<FinishedScrape>;
+
+struct FinishedScrape {
+    target: ScrapeTarget,
+    /// When the scrape ended, as the time since the start of this replica.
+    at: Duration,
+    result: Result<Scrape, ScrapeError>,
+}
 
 /// Removes the analysis when the term ends, and also after a panic, which may have left it half
 /// updated. The next one begins at the last checkpoints, as that of a new leader does.
@@ -56,6 +63,7 @@ pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     let mut ticks = ticks(TICK);
     loop {
         ticks.tick().await;
+        // Finished tasks stay in the set until they are joined.
         while tasks.try_join_next().map(joined).is_some() {}
 
         for target in due_queries(&operations) {
@@ -129,7 +137,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
 
     let controller = Arc::clone(&operations.monitor.analysis);
     let now_ms = wall_clock::now_ms();
-    let scraped: Vec<_> = std::iter::from_fn(|| scrapes.try_join_next())
+    let finished_scrapes: Vec<_> = std::iter::from_fn(|| scrapes.try_join_next())
         .filter_map(joined)
         .collect();
     let reports = Arc::clone(&operations.callers.reports);
@@ -137,13 +145,14 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
     let troubled = operations.monitor.troubled_services();
     let judge = move || {
         let mut controller = controller.lock();
-        // This thread cannot be cancelled, so it may run when the next term has begun.
+        // A blocking task cannot be cancelled, so it may run when the next term has begun. It must
+        // not give its old poll to the controller of that term.
         let controller = controller
             .as_mut()
             .filter(|controller| controller.term() == term)?;
 
         controller.await_callers(&registry, &behind);
-        for (target, at, result) in scraped {
+        for FinishedScrape { target, at, result } in finished_scrapes {
             controller.add_scrape(&target, at, result);
         }
 
@@ -154,10 +163,16 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         }
         Some((targets, decisions))
     };
-    let (mut targets, decisions) = joined(spawn_blocking(judge).await)
-        .flatten()
-        .unwrap_or_default();
+    let Some(Some((targets, decisions))) = joined(spawn_blocking(judge).await) else {
+        // The task has not run, or the term has ended.
+        return Vec::new();
+    };
 
+    start_scrapes(operations, targets, scrapes);
+    decisions
+}
+
+fn start_scrapes(operations: &Operations, mut targets: Vec<ScrapeTarget>, scrapes: &mut Scrapes) {
     // The order is random, so that skipped scrapes are not always those of the same instances.
     targets.shuffle(&mut rand::rng());
     for mut target in targets {
@@ -165,10 +180,10 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         let started = operations.cluster.started;
         scrapes.spawn(async move {
             let result = scraper.for_rollout(&mut target).await;
-            (target, started.elapsed(), result)
+            let at = started.elapsed();
+            FinishedScrape { target, at, result }
         });
     }
-    decisions
 }
 
 fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
@@ -180,8 +195,8 @@ fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
     }
 }
 
-/// The services with callers that poll, and have not confirmed a recent change. A later caller
-/// raises an alarm.
+/// The services whose polling callers have not confirmed a recent change. An older change is not
+/// waited for, because a caller that is later than that raises an alarm.
 async fn with_polling_callers_behind(
     operations: &Operations,
     registry: &Registry,
@@ -201,6 +216,7 @@ async fn with_polling_callers_behind(
         return Vec::new();
     }
 
+    // If the replicas do not answer in time, all recently changed services count as behind.
     if let Ok(acks) = timeout(
         POLL_TIMEOUT,
         operations.callers.ack_collector.count(&recent, revisions),
@@ -254,7 +270,8 @@ async fn tear_down(operations: Arc<Operations>, id: Revision, mut request: Teard
     }
 }
 
-/// No operator watches this teardown. So it keeps the way back while the service has a problem.
+/// Tears a control down, unless the service has an alarm above a warning. No operator watches this
+/// teardown, so the control is kept as the way back while the service has a problem.
 async fn tear_down_if_healthy(
     operations: &Operations,
     request: TeardownRequest,

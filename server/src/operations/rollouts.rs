@@ -123,7 +123,8 @@ impl Operations {
             .await;
         let mut described = described.into_iter().next().unwrap_or_default();
 
-        // After a dry run, the registry does not have the new weights.
+        // After a dry run, the registry does not have the new weights, so they are taken from the
+        // outcome. The changes of a dry run have the revision 0.
         for change in routed
             .changes
             .iter()

@@ -23,14 +23,14 @@ use trimtab_tls::Credentials;
 pub(crate) use self::request::Endpoint;
 use self::request::{Connector, failed};
 
-/// The time limit of a scrape. It can wait as long for its turn.
+/// The time limit of a scrape. Before that, a scrape can wait equally long for its turn.
 pub(crate) const SCRAPE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A slower or larger scrape moves its instance to the pool of costly ones.
 const SLOW: Duration = Duration::from_millis(500);
 const LARGE_BYTES: usize = 1 << 20;
 
-/// Large scrapes of one pool at once. Further ones are skipped.
+/// The most large scrapes that one pool reads at once. Further large scrapes are skipped.
 const LARGE_MAX: usize = 2;
 
 /// The rate and the burst of each pool's token bucket.
@@ -59,7 +59,8 @@ impl Scraper {
     /// `allows_loopback`: only processes on this machine can register instances. Otherwise a remote
     /// client could make the replica send requests to ports that only this machine reaches.
     pub(crate) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Arc<Scraper> {
-        // Each connection takes one of the files that the replica keeps for itself.
+        // The pools are small, because each connection takes one of the file descriptors that the
+        // replica keeps for itself.
         Arc::new(Scraper {
             connector: Connector::new(credentials, allows_loopback),
             normal: Pool::new(48),
@@ -154,11 +155,10 @@ impl Pool {
             }
             permit
         };
-        timeout(within, turn)
-            .await
-            .ok()
-            .flatten()
-            .ok_or(ScrapeError::Skipped)
+        match timeout(within, turn).await {
+            Ok(Some(permit)) => Ok(permit),
+            Ok(None) | Err(_) => Err(ScrapeError::Skipped),
+        }
     }
 
     fn charge(&self, bytes: usize) {

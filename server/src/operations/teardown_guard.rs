@@ -16,6 +16,7 @@ pub(crate) const QUIET_DEFAULT: Duration = Duration::from_secs(30);
 /// not done so after this time is cut off, and must not stop a release in this region.
 const LINK_CONFIRMS_WITHIN: Duration = Duration::from_secs(25);
 
+/// The most callers that a message names.
 const NAMED_MAX: usize = 5;
 
 #[derive(Debug)]

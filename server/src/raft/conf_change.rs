@@ -43,7 +43,7 @@ pub enum Change {
     /// Adds a replica without a vote (learner).
     Add {
         id: u64,
-        /// Its address and disk id.
+        /// The address and disk id of the new replica.
         member: Member,
     },
     Promote {
@@ -54,10 +54,11 @@ pub enum Change {
     /// Removes a member. Its data directory can never become a member again.
     Remove {
         id: u64,
-        /// Remove it even if the others cannot form a quorum.
+        /// Remove the member even if the others cannot form a quorum.
         force: bool,
     },
-    /// Removes a member only if it has this disk id. A repeated request spares its successor.
+    /// Removes a member only if it has this disk id. So a repeated request does not remove a
+    /// replica that has since been added with the same id.
     RemoveDisk { id: u64, disk_id: u64 },
 }
 

@@ -78,7 +78,8 @@ pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> Config {
         max_inflight_msgs: MESSAGES_IN_FLIGHT_MAX,
         check_quorum: true,
         pre_vote: true,
-        // Lease-based reads count ticks, and ticks stop when a process is paused.
+        // A quorum confirms each read. Lease-based reads count ticks, and ticks stop while a
+        // process is paused, so a leader that was replaced meanwhile would return stale data.
         read_only_option: ReadOnlyOption::Safe,
         max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
         max_committed_size_per_ready: APPLIED_PER_ROUND_BYTES_MAX,

@@ -97,7 +97,7 @@ impl Handle {
         self.inner.identity.replica_id
     }
 
-    /// The id of its data directory: a random number.
+    /// The id of this replica's data directory: a random number.
     pub fn disk_id(&self) -> u64 {
         self.inner.identity.disk_id
     }
@@ -167,46 +167,50 @@ impl Handle {
 
         let began = Instant::now();
         let deadline = began + LEADER_TIMEOUT;
+        // Each result is a refusal until a leader has accepted the command.
         let refused = |_| Err(ProposeError::NotLeader { leader: None });
         let mut results: Vec<_> = commands.iter().map(refused).collect();
         // The positions of the commands that no leader has accepted yet.
-        let mut left: Vec<usize> = (0..commands.len()).collect();
+        let mut unaccepted: Vec<usize> = (0..commands.len()).collect();
 
-        loop {
-            let batch = left.iter().map(|at| commands[*at].clone()).collect();
-            let error = match self.submit(batch, priority, deadline).await {
-                Ok(answers) => {
-                    for (at, answer) in left.iter().zip(answers) {
-                        results[*at] = answer;
-                    }
-
-                    // Commands that the last leader did not accept are proposed again to the new
-                    // one.
-                    left.retain(|at| matches!(results[*at], Err(ProposeError::NotLeader { .. })));
-                    if left.is_empty() {
-                        let seconds = began.elapsed().as_secs_f64();
-                        self.inner.commit_seconds.observe(seconds);
-                        return Ok(results);
-                    }
-
-                    if Instant::now() < deadline {
-                        sleep(RETRY_PAUSE).await;
-                        continue;
-                    }
-                    self.unavailable()
-                }
-                Err(error) => error,
+        let error = loop {
+            let batch = unaccepted
+                .iter()
+                .map(|position| commands[*position].clone())
+                .collect();
+            let answers = match self.submit(batch, priority, deadline).await {
+                Ok(answers) => answers,
+                Err(error) => break error,
             };
+            for (position, answer) in unaccepted.iter().zip(answers) {
+                results[*position] = answer;
+            }
 
-            // If some commands have a result already, the error applies only to the others.
-            if left.len() == commands.len() {
-                return Err(error);
+            // After `NotLeader` a command has had no effect, so it is safe to propose it again to
+            // the next leader.
+            unaccepted.retain(|position| {
+                matches!(results[*position], Err(ProposeError::NotLeader { .. }))
+            });
+            if unaccepted.is_empty() {
+                let seconds = began.elapsed().as_secs_f64();
+                self.inner.commit_seconds.observe(seconds);
+                return Ok(results);
             }
-            for at in left {
-                results[at] = Err(error.clone());
+
+            if Instant::now() >= deadline {
+                break self.unavailable();
             }
-            return Ok(results);
+            sleep(RETRY_PAUSE).await;
+        };
+
+        // If some commands have a result already, the error applies only to the others.
+        if unaccepted.len() == commands.len() {
+            return Err(error);
         }
+        for position in unaccepted {
+            results[position] = Err(error.clone());
+        }
+        Ok(results)
     }
 
     /// Proposes a command that expires leases, if this replica leads. It does not wait behind the
@@ -222,7 +226,7 @@ impl Handle {
             Priority::High,
         )?;
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
-        self.result(deadline, answer).await
+        self.await_outcome(deadline, answer).await
     }
 
     /// The outcome that a command would have now, on a state no older than this call. Changes
@@ -279,7 +283,8 @@ impl Handle {
     ) -> Result<T, ProposeError> {
         let permit = Arc::clone(&self.inner.reads).acquire_owned().await;
         let registry = self.registry();
-        // The read continues when its caller has given up, so it keeps the permit.
+        // A blocking read continues when its caller has given up. So the closure owns the permit:
+        // otherwise abandoned reads would not count against the limit.
         let done = spawn_blocking(move || {
             let _permit = permit;
             read(&registry)
@@ -320,11 +325,14 @@ impl Handle {
     ) -> Result<Vec<Result<Outcome, ProposeError>>, ProposeError> {
         self.await_leader(leader_deadline).await?;
 
-        let with_channel = |command| {
+        let mut proposals = Vec::with_capacity(commands.len());
+        let mut answers = Vec::with_capacity(commands.len());
+        for command in commands {
             let (reply, answer) = oneshot::channel();
-            ((command, reply), answer)
-        };
-        let (proposals, answers): (_, Vec<_>) = commands.into_iter().map(with_channel).unzip();
+            proposals.push((command, reply));
+            answers.push(answer);
+        }
+
         let input = match priority {
             Priority::Normal => Input::Propose(proposals),
             Priority::High => Input::ProposeFirst(proposals),
@@ -334,8 +342,9 @@ impl Handle {
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
         let mut results = Vec::with_capacity(answers.len());
         for answer in answers {
-            match self.result(deadline, answer).await {
-                // All commands were refused.
+            match self.await_outcome(deadline, answer).await {
+                // The Raft thread gives these errors to all commands of an input or to none, so the
+                // first one stands for the whole batch.
                 Err(error @ (ProposeError::Overloaded { .. } | ProposeError::Halted { .. })) => {
                     return Err(error);
                 }
@@ -345,14 +354,17 @@ impl Handle {
         Ok(results)
     }
 
-    async fn result(
+    /// Waits for the result of one proposal. After the deadline the result is unknown, because the
+    /// command may still be committed.
+    async fn await_outcome(
         &self,
         deadline: Instant,
         answer: oneshot::Receiver<Result<Answer, ProposeError>>,
     ) -> Result<Outcome, ProposeError> {
         match timeout_at(deadline, answer).await {
             Ok(Ok(answer)) => answer?.result.map_err(ProposeError::Rejected),
-            // Dropped without an answer: the request was never taken from the queue.
+            // The channel was dropped without an answer, so the Raft thread has stopped before it
+            // took the request from the queue.
             Ok(Err(_)) => Err(self.stopped()),
             Err(_) => Err(ProposeError::Unknown {
                 reason: format!(
@@ -400,9 +412,13 @@ impl Handle {
         }
     }
 
+    /// Passes an input to the Raft thread without waiting. Refuses the input if the queue, or the
+    /// share of it that `priority` may use, is full.
     fn queue(&self, input: Input, priority: Priority) -> Result<(), ProposeError> {
         let waiting = &self.inner.shared.caller_inputs;
         let weight = input.weight();
+        // The weight is added before the check, so that concurrent callers cannot all take the same
+        // free room. It is subtracted again below if the input is not queued.
         let before = waiting.fetch_add(weight, Ordering::Relaxed);
         let queued = if weight == 0 || before + weight <= priority.permits(CALLER_INPUTS_MAX) {
             self.inner.inputs.try_send(input)
@@ -450,7 +466,7 @@ impl Handle {
             .collect();
         let others = match silent.as_slice() {
             [] => format!("the replicas elect a leader in term {}", status.term),
-            [one] => format!("replica {one} does not answer"),
+            [id] => format!("replica {id} does not answer"),
             several => format!("replicas {} do not answer", several.join(", ")),
         };
 

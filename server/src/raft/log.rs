@@ -28,7 +28,8 @@ pub struct Log {
     /// The last entry that was removed. `entries` begin after it.
     base: LogPosition,
     entries: VecDeque<Entry>,
-    /// The index of the entry that added each member. An older snapshot is not valid for it.
+    /// The index of the entry that added each member, by id. A member is never sent a snapshot from
+    /// before that entry.
     joined: BTreeMap<u64, u64>,
     /// A member needs a newer snapshot than the latest one. Set while the library reads the log.
     is_newer_wanted: Cell<bool>,
@@ -213,11 +214,13 @@ impl raft::Storage for Log {
         Ok(self.last())
     }
 
-    /// The data is read from disk when the message is sent.
+    /// The latest snapshot without its data, if it suits replica `to`. The data is read from disk
+    /// when the message is sent.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let metadata = self.snapshot.get_metadata();
-        // The receiver would ignore a snapshot without its id. A snapshot from before it was added
-        // may name a former owner of its id.
+        // The receiver would ignore a snapshot that does not name it as a member. A snapshot from
+        // before the receiver was added may name a former owner of the same id. In both cases Raft
+        // must wait until a newer snapshot is taken.
         let joined = self.joined.get(&to).copied().unwrap_or(u64::MAX);
         let suits_receiver = metadata.index >= joined && names(metadata.get_conf_state(), to);
 

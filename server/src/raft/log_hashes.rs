@@ -14,7 +14,7 @@ const HASHES_MAX: usize = 16_384;
 pub(super) struct LogHashes {
     /// The index of the last applied entry.
     applied: u64,
-    /// Newest first. Never empty.
+    /// The hashes, newest first: the first one belongs to `applied`. There is always at least one.
     hashes: VecDeque<u64>,
 }
 

@@ -32,7 +32,7 @@ const REMOVED_MAX: usize = 64;
 pub struct Membership {
     #[prost(btree_map = "uint64, message", tag = 1)]
     members: BTreeMap<u64, MemberEntry>,
-    /// The last [`REMOVED_MAX`], newest last.
+    /// The last [`REMOVED_MAX`] members that were removed, newest last.
     #[prost(message, repeated, tag = 2)]
     removed: Vec<Removed>,
     /// The cluster whose snapshot this one was restored from. 0 if there is none.
@@ -80,9 +80,10 @@ impl Record {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
     Member,
-    /// Its data directory can never become a member again.
+    /// The sender's data directory was removed, and can never become a member again.
     Removed,
-    /// It may have become a member since.
+    /// The sender is no member here, but an entry that this replica has not applied may have added
+    /// it.
     Unknown,
 }
 
@@ -95,14 +96,15 @@ pub enum Sender {
 pub fn could_change_without(id: u64, roles: &ConfState) -> bool {
     let may_be_promoted = roles.learners.iter().find(|learner| **learner != id);
     let voters = || roles.voters.iter().chain(may_be_promoted);
-    voters().filter(|voter| **voter != id).count() > voters().count() / 2
+    let other_voters = voters().filter(|voter| **voter != id).count();
+    other_voters > voters().count() / 2
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct MemberEntry {
     #[prost(message, required, tag = 1)]
     member: Member,
-    /// The index of the entry that added it.
+    /// The index of the entry that added the member.
     #[prost(uint64, tag = 2)]
     since: u64,
 }
@@ -165,8 +167,8 @@ impl Membership {
             .any(|removed| removed.disk_id == disk_id)
     }
 
-    /// Whether Raft messages of this replica count. Before the first snapshot there are no members,
-    /// and all count.
+    /// Classifies the sender of a Raft message. Before the first snapshot no members are known, and
+    /// every sender counts as one, because the leader could not send that snapshot otherwise.
     pub fn sender(&self, id: u64, disk_id: u64) -> Sender {
         if self.is_empty() || self.has(id, disk_id) {
             Sender::Member
@@ -243,7 +245,8 @@ pub struct Members {
 
 impl Members {
     pub(super) fn new(membership: Membership, mut roles: ConfState) -> Self {
-        // Raft does not sort them.
+        // Raft returns the ids in no fixed order. They are sorted, so that equal roles compare as
+        // equal.
         roles.voters.sort_unstable();
         roles.learners.sort_unstable();
         roles.voters_outgoing.sort_unstable();

@@ -81,7 +81,8 @@ fn check_entry(entry: &Entry) -> Result<(), MessageError> {
                 reason: error.to_string(),
             }),
         },
-        // The older form of a change was never written.
+        // No release writes Raft's older form of a change of members, so it is refused like an
+        // unknown type.
         Ok(EntryType::EntryConfChange) | Err(_) => Err(MessageError::EntryKind {
             index,
             found: entry.entry_type,
@@ -147,7 +148,9 @@ fn proposal_flaw(message: &Message) -> Option<String> {
     }
 
     message.entries.iter().find_map(|entry| {
-        if entry.entry_type != 0 || ProposalId::from_bytes(&entry.context).is_none() {
+        if entry.entry_type != EntryType::EntryNormal as i32
+            || ProposalId::from_bytes(&entry.context).is_none()
+        {
             return Some("it carries commands with their ids".to_owned());
         }
         if entry.data.len() > COMMAND_BYTES_MAX {

@@ -40,8 +40,9 @@ const LOG_BYTES_MAX: u64 = 64 << 20;
 /// Entries kept before a snapshot, in bytes, whatever their number.
 const TRAILING_BYTES_MAX: u64 = 16 << 20;
 
-/// A message that is further ahead than this is false. No cluster has so many elections. Without
-/// this bound, one message could use up all terms, and no replica could start an election again.
+/// A message whose term is further ahead of this replica's term than this is refused. No cluster
+/// has so many elections. Without this bound, one message could use up all terms, and no replica
+/// could start an election again.
 const TERM_STEP_MAX: u64 = 1 << 32;
 
 mod apply;
@@ -74,9 +75,10 @@ pub struct Replica {
     snapshot_every: u64,
     trailing_entries: u64,
     own_progress: OwnProgress,
-    /// The newest hard state. It is written with every entry, so on disk its commit index may lag.
-    /// A replica that restarts with a change of members in its log must know that the change before
-    /// it was committed. Otherwise it would count votes by outdated members.
+    /// The newest hard state. A new commit index alone usually causes no write, so the commit index
+    /// on disk may lag. But every write of entries includes the hard state. A replica that restarts
+    /// with a change of members in its log must know that the change before it was committed.
+    /// Otherwise it would count votes by outdated members.
     hard_state: HardState,
     /// The commit index that is on disk.
     saved_commit: u64,
@@ -92,9 +94,11 @@ pub struct Replica {
     fast_election: Option<FastElection>,
     /// The last term in which this replica knew a leader, or the term in which it started.
     last_led_term: u64,
+    /// The batch that the caller is saving. `None` between rounds.
     round: Option<Round>,
     /// The decoded content of the last snapshot message, until Raft installs or ignores it.
-    received: Option<State>,
+    received_snapshot: Option<State>,
+    /// The role at the end of the last round, to detect a change.
     role_state: RoleState,
     log_bytes_since_snapshot: u64,
 }
@@ -156,7 +160,7 @@ impl Replica {
             fast_election: None,
             last_led_term: hard_state.term,
             round: None,
-            received: None,
+            received_snapshot: None,
             role_state,
             log_bytes_since_snapshot,
         };
@@ -186,9 +190,13 @@ impl Replica {
             self.last_led_term = self.term();
         }
 
-        let elections = self.term().saturating_sub(self.last_led_term);
+        let leaderless_terms = self.term().saturating_sub(self.last_led_term);
         let full_speed = self.node.raft.election_timeout() / ticks_in(DEFAULT_ELECTION_TIMEOUT);
-        let speed = full_speed >> elections.min(u64::from(usize::BITS - 1));
+        // A shift by the width of the type or more would overflow.
+        let halvings = leaderless_terms.min(u64::from(usize::BITS - 1));
+        let speed = full_speed >> halvings;
+
+        // The caller has passed the first tick already.
         for _ in 1..speed {
             if self.node.raft.leader_id == INVALID_ID {
                 self.node.tick();
@@ -196,8 +204,10 @@ impl Replica {
         }
     }
 
+    /// Starts an election without waiting for the election timeout.
     pub fn campaign(&mut self) {
-        // Raft refuses it, for example, until a change of members is applied.
+        // Raft may refuse to start an election. That is no failure: the replica tries again after
+        // its election timeout.
         if let Err(error) = self.node.campaign() {
             tracing::debug!(%error, "campaign refused");
         }
@@ -226,21 +236,29 @@ impl Replica {
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if message.commit > self.last_index() => {
                 self.check_acknowledged(&message)?;
+                // Raft would panic at a commit index beyond its log, so the heartbeat commits
+                // nothing new.
                 message.commit = self.commit();
             }
-            // Raft would forward it to the next leader, where it has no effect.
+            // A former leader drops a forwarded proposal. Raft would pass it on to the next leader,
+            // but a proposal has no effect in a later term.
             MessageType::MsgPropose if self.role() != Role::Leader => return Ok(()),
-            // An unreadable snapshot must not replace a readable one.
-            MessageType::MsgSnapshot => self.received = Some(read_message(&message)?),
+            // The snapshot is decoded before Raft sees it. Otherwise an unreadable snapshot would
+            // be saved, and would replace the readable one on disk.
+            MessageType::MsgSnapshot => self.received_snapshot = Some(read_message(&message)?),
             _ => {}
         }
         self.step_raft(message);
         Ok(())
     }
 
-    /// Handles a heartbeat with a commit index above this log. A leader never sends one above what
-    /// this replica acknowledged. Only the leader that this replica follows proves a loss. After a
-    /// start it follows one from the first heartbeat on.
+    /// Checks whether a heartbeat with a commit index beyond this log proves that entries were
+    /// lost.
+    ///
+    /// A leader never sends a commit index above what the follower has acknowledged. So such a
+    /// heartbeat means that the disk has lost acknowledged entries. The loss is fatal only if the
+    /// heartbeat comes from the leader that this replica follows. After a start the replica follows
+    /// no leader, so the first heartbeat passes and the second one stops the replica.
     fn check_acknowledged(&self, heartbeat: &Message) -> Result<(), FatalError> {
         let leader = (self.node.raft.leader_id, self.term());
         if (heartbeat.from, heartbeat.term) != leader {
@@ -258,9 +276,10 @@ impl Replica {
         }
     }
 
+    /// Refuses a message with an impossible sender or term, and records that a member is active.
     fn check_sender(&mut self, disk_id: u64, message: &Message) -> Result<(), MessageError> {
         let from = message.from;
-        if from == 0 || from == self.id() {
+        if from == INVALID_ID || from == self.id() {
             return Err(MessageError::NotAMember { from });
         }
         if message.term.saturating_sub(self.term()) > TERM_STEP_MAX {
@@ -275,19 +294,26 @@ impl Replica {
             });
         }
 
-        // Checked here and not on arrival, because a message may wait in the queue. A message of
-        // the former owner of this id must not count for the next one.
-        match self.membership().get(from) {
-            // It may have replaced the former member while this replica was away.
-            Some(member)
-                if member.disk_id != disk_id && counts_from_any_sender(message.get_msg_type()) => {}
-            Some(member) if member.disk_id != disk_id => {
-                return Err(MessageError::Impostor { from, disk_id });
+        // The disk id is compared here and not only on arrival, because the members may change
+        // while a message waits in the queue. A message of the former owner of an id must not count
+        // for the next owner.
+        let Some(member) = self.membership().get(from) else {
+            // The sender may have been added while this replica was away.
+            return Ok(());
+        };
+        let kind = message.get_msg_type();
+        if member.disk_id != disk_id {
+            // A leader or candidate may have replaced the known member while this replica was away.
+            if counts_from_any_sender(kind) {
+                return Ok(());
             }
-            // The sender has no leader, and may not receive anything.
-            Some(_) if is_vote_request(message.get_msg_type()) => {}
-            Some(_) => self.peer_activity.received_from(from),
-            None => {}
+            return Err(MessageError::Impostor { from, disk_id });
+        }
+
+        // A request for a vote does not make its sender active. The sender has no leader, perhaps
+        // because it can send messages but receives none.
+        if !is_vote_request(kind) {
+            self.peer_activity.received_from(from);
         }
         Ok(())
     }
@@ -302,7 +328,7 @@ impl Replica {
         if commands.is_empty() {
             return Ok(());
         }
-        if self.leader_id() == 0 || self.node.raft.lead_transferee.is_some() {
+        if self.leader_id() == INVALID_ID || self.node.raft.lead_transferee.is_some() {
             return Err(NotProposed::NoLeader);
         }
 
@@ -325,24 +351,27 @@ impl Replica {
     /// Requests the index that a linearizable read must wait for. Raft may drop the request
     /// silently: repeat it with the same id.
     pub fn read_index(&mut self, read: u64) {
-        // An answer to an earlier process of this replica may still arrive. It does not cover what
-        // was committed since.
-        let mark = [self.incarnation, read].map(u64::to_le_bytes);
-        self.node.read_index(mark.concat());
+        // The request names this process, because the answer to a read of an earlier process may
+        // still arrive with the same number. That answer would miss the entries committed since.
+        let context = [self.incarnation, read].map(u64::to_le_bytes);
+        self.node.read_index(context.concat());
     }
 
-    /// The number of the read, if this process requested it.
-    fn own_read(&self, mark: &[u8]) -> Option<u64> {
-        let (incarnation, read) = mark.split_first_chunk()?;
-        let is_own = u64::from_le_bytes(*incarnation) == self.incarnation;
-        is_own.then_some(u64::from_le_bytes(read.try_into().ok()?))
+    /// Decodes the number of a read from the context that [`Replica::read_index`] gave it. `None`
+    /// if another process requested the read.
+    fn local_read_id(&self, context: &[u8]) -> Option<u64> {
+        let (incarnation, read) = context.split_first_chunk()?;
+        if u64::from_le_bytes(*incarnation) != self.incarnation {
+            return None;
+        }
+        read.try_into().ok().map(u64::from_le_bytes)
     }
 
     /// Whether a request for a read index can be answered now.
     pub fn can_read(&self) -> bool {
         match self.role() {
             Role::Leader => self.node.raft.commit_to_current_term(),
-            Role::Follower => self.leader_id() != 0,
+            Role::Follower => self.leader_id() != INVALID_ID,
             Role::Candidate => false,
         }
     }
@@ -396,12 +425,13 @@ impl Replica {
     /// The id of the current leader, which may be this replica. 0 if none is known.
     pub fn leader_id(&self) -> u64 {
         let leader = self.node.raft.leader_id;
-        // A voter forgets a silent leader when it starts an election.
-        let forgets = self.node.raft.promotable() || leader == self.id();
-        if forgets || self.peer_activity.is_active(leader) {
+        // Raft makes a voter forget a silent leader when the voter starts an election. A learner
+        // starts none and would keep the leader for ever, so the leader's activity decides there.
+        let is_kept_current = self.node.raft.promotable() || leader == self.id();
+        if is_kept_current || self.peer_activity.is_active(leader) {
             leader
         } else {
-            0
+            INVALID_ID
         }
     }
 

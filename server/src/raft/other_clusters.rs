@@ -62,7 +62,8 @@ pub(crate) struct OtherPeer {
 #[derive(Clone, Debug)]
 pub(crate) struct OtherRequest {
     pub(crate) cluster_id: u64,
-    /// Identity and address. The cluster id may be invented.
+    /// The identity and address of the client. They are kept because a client can invent the
+    /// cluster id.
     pub(crate) client: String,
 }
 

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// When the last message from each member arrived.
 #[derive(Debug)]
 pub(super) struct PeerActivity {
+    /// The number of ticks since the start.
     now: u64,
     /// Ticks without a message after which a member counts as inactive.
     time_limit: u64,
+    /// The tick at which the last message of each member arrived, by id.
     last_message: BTreeMap<u64, u64>,
     /// Members to which a message was lost, and which have sent nothing since.
     lost: BTreeSet<u64>,

@@ -20,10 +20,19 @@ const PROPOSALS_MAX: usize = 16_384;
 pub(super) struct PendingProposals {
     incarnation: u64,
     last_sequence: u64,
-    /// By sequence: the term in which each was made, and its caller.
-    proposals: BTreeMap<u64, (u64, Reply<Answer>)>,
-    /// Changes of members: one at a time is accepted, so these are few.
+    /// The proposals by their sequence number, so the oldest one is first.
+    proposals: BTreeMap<u64, PendingProposal>,
+    /// The callers of changes of members, by sequence number. The leader accepts one change at a
+    /// time, so there are few.
     changes: HashMap<u64, Reply<Option<u64>>>,
+}
+
+/// A proposal that Raft has accepted, and that has no result yet.
+#[derive(Debug)]
+struct PendingProposal {
+    /// The only term in which the proposal can take effect.
+    term: u64,
+    reply: Reply<Answer>,
 }
 
 impl PendingProposals {
@@ -62,7 +71,13 @@ impl PendingProposals {
 
     /// Adds a proposal that Raft accepted. `reply` gets its result.
     pub(super) fn add(&mut self, id: ProposalId, reply: Reply<Answer>) {
-        self.proposals.insert(id.sequence, (id.term, reply));
+        self.proposals.insert(
+            id.sequence,
+            PendingProposal {
+                term: id.term,
+                reply,
+            },
+        );
     }
 
     /// Adds a change of members that Raft accepted. `reply` gets its result.
@@ -87,7 +102,7 @@ impl PendingProposals {
             return None;
         }
 
-        let (_, reply) = self.proposals.remove(&applied.id.sequence)?;
+        let PendingProposal { reply, .. } = self.proposals.remove(&applied.id.sequence)?;
         let answer = Answer {
             index: applied.index,
             result: applied.result,
@@ -99,21 +114,23 @@ impl PendingProposals {
     /// effect any more.
     pub(super) fn refuse_outdated(&mut self, term: u64) {
         while let Some(first) = self.proposals.first_entry() {
-            let (proposed_in, reply) = first.get();
-            // The oldest callers give up first.
-            if *proposed_in >= term && !reply.is_closed() {
+            // Proposals whose callers have given up are removed too, so that lost proposals do not
+            // fill the map. The oldest proposals have the lowest terms and time out first, so the
+            // search ends at the first one that is still needed.
+            let oldest = first.get();
+            if oldest.term >= term && !oldest.reply.is_closed() {
                 return;
             }
 
-            let (_, reply) = first.remove();
+            let reply = first.remove().reply;
             let _ = reply.send(Err(ProposeError::NotLeader { leader: None }));
         }
     }
 
     /// Answers the callers of proposals: the results cannot be known here any more.
     pub(super) fn fail(&mut self, reason: &str) {
-        for (_, (_, reply)) in mem::take(&mut self.proposals) {
-            let _ = reply.send(Err(unknown(reason)));
+        for proposal in mem::take(&mut self.proposals).into_values() {
+            let _ = proposal.reply.send(Err(unknown(reason)));
         }
     }
 
@@ -126,7 +143,8 @@ impl PendingProposals {
 }
 
 impl Drop for PendingProposals {
-    /// No caller may conclude that an accepted proposal had no effect.
+    /// Tells the callers that their results are unknown. A dropped channel would mean that the
+    /// request was never taken, but the other replicas may still commit an accepted proposal.
     fn drop(&mut self) {
         let reason = "the replica stopped before the change was committed";
         self.fail(reason);

@@ -6,6 +6,7 @@ use std::mem;
 use super::error::ProposeError;
 use crate::raft::request::Reply;
 
+/// Maximum number of callers that wait for a read. More are refused as overload.
 const CALLERS_MAX: usize = 16_384;
 
 /// Ticks after which an unanswered read is requested again. Raft may have dropped it silently. A
@@ -16,14 +17,15 @@ const RETRY_TICKS: u32 = 2;
 pub(super) struct PendingReads {
     last_id: u64,
     reads: BTreeMap<u64, Read>,
+    /// The number of callers in all of `reads`.
     callers: usize,
 }
 
 /// The callers of one round share a read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Read {
     callers: Vec<Reply<u64>>,
-    /// Requested by the replica itself, to learn whether it has caught up.
+    /// Whether the replica itself requested the read, to learn whether it has caught up.
     is_own: bool,
     /// The index that must be applied. `None` until Raft has answered.
     index: Option<u64>,
@@ -31,7 +33,8 @@ struct Read {
 }
 
 impl PendingReads {
-    /// Adds a read, and returns its id. `None` if there are too many callers already.
+    /// Adds a read, and returns its id. Callers above the limit are refused. `None` if no caller is
+    /// left.
     pub(super) fn add(&mut self, mut callers: Vec<Reply<u64>>) -> Option<u64> {
         let room = CALLERS_MAX.saturating_sub(self.callers);
         for refused in callers.drain(room.min(callers.len())..) {
@@ -44,7 +47,10 @@ impl PendingReads {
         }
 
         self.callers += callers.len();
-        Some(self.insert(callers, false))
+        Some(self.insert(Read {
+            callers,
+            ..Read::default()
+        }))
     }
 
     /// Adds a read of the replica itself, and returns its id. `None` if there is one already.
@@ -52,21 +58,18 @@ impl PendingReads {
         if self.reads.values().any(|read| read.is_own) {
             return None;
         }
-        Some(self.insert(Vec::new(), true))
+        Some(self.insert(Read {
+            is_own: true,
+            ..Read::default()
+        }))
     }
 
     pub(super) fn remove_own(&mut self) {
         self.reads.retain(|_, read| !read.is_own);
     }
 
-    fn insert(&mut self, callers: Vec<Reply<u64>>, is_own: bool) -> u64 {
+    fn insert(&mut self, read: Read) -> u64 {
         self.last_id += 1;
-        let read = Read {
-            callers,
-            is_own,
-            index: None,
-            ticks_since_request: 0,
-        };
         self.reads.insert(self.last_id, read);
         self.last_id
     }
@@ -74,7 +77,8 @@ impl PendingReads {
     /// Raft has answered: the read is complete when `index` is applied.
     pub(super) fn set_index(&mut self, read: u64, index: u64) {
         if let Some(read) = self.reads.get_mut(&read) {
-            // A repeated request has two answers. The first one is valid.
+            // A repeated request may get two answers. The first index already covers all that was
+            // committed before the read began. A later one would only make the callers wait longer.
             read.index.get_or_insert(index);
         }
     }
@@ -88,15 +92,15 @@ impl PendingReads {
         });
         self.callers = self.reads.values().map(|read| read.callers.len()).sum();
 
-        let mut again = Vec::new();
+        let mut to_repeat = Vec::new();
         for (id, read) in &mut self.reads {
             read.ticks_since_request += 1;
             if read.index.is_none() && read.ticks_since_request >= RETRY_TICKS {
                 read.ticks_since_request = 0;
-                again.push(*id);
+                to_repeat.push(*id);
             }
         }
-        again
+        to_repeat
     }
 
     /// All reads that Raft has not answered.

@@ -108,8 +108,10 @@ impl<O: ApplyListener> RaftLoop<O> {
             };
             self.run_round(first)?;
 
-            // A process can stop at any line. With one time for both calls, a pause before it is
-            // reported now, and a pause after it in the next round.
+            // The process can be paused at any line, so `is_stalled` and `round_ended` use the same
+            // reading of the clock. A pause before this reading is reported now, and a pause after
+            // it in the next round. With two readings, a pause between them would never be
+            // reported.
             let now = Instant::now();
             if self.shared.stall_detector.is_stalled(now) {
                 self.ready_handler.report_stall();
@@ -118,7 +120,9 @@ impl<O: ApplyListener> RaftLoop<O> {
             self.publish();
             self.shared.stall_detector.round_ended(now);
 
-            // Otherwise the replica would wait for its result for ever, and the log would grow.
+            // The snapshot thread ends early only by a panic. The replica would then wait for the
+            // result of the running task for ever and take no more snapshots, so the log would keep
+            // growing.
             if self.snapshot_thread.is_finished() {
                 return Err(FatalError::Panicked(
                     "the snapshot thread has panicked".to_owned(),
@@ -145,6 +149,8 @@ impl<O: ApplyListener> RaftLoop<O> {
                 None
             }
         });
+        // The round takes only as many inputs as it has room for. Each one frees its share of the
+        // queue at the moment it is taken.
         let inputs = first.into_iter().chain(rest).inspect(|input| {
             let waiting = &self.shared.caller_inputs;
             waiting.fetch_sub(input.weight(), Ordering::Relaxed);

@@ -48,6 +48,7 @@ pub struct Effects {
     pub restored: bool,
     /// Changes of the registry, in order.
     pub events: Vec<Event>,
+    /// The proposals that were applied, with their results.
     pub decided: Vec<AppliedProposal>,
     /// Reads by id, each with the index that must be applied before it is answered.
     pub reads: Vec<(u64, u64)>,
@@ -61,7 +62,7 @@ pub struct Effects {
 #[derive(Debug, Clone)]
 pub struct Compaction {
     pub snapshot: SnapshotMetadata,
-    /// The size of its data.
+    /// The size of the snapshot's data.
     pub snapshot_bytes: u64,
     /// The last entry to remove.
     pub base: LogPosition,

@@ -63,8 +63,10 @@ pub struct Parts<S, O, C> {
 /// A running replica, driven by its caller.
 pub struct ReadyHandler<S, O, C> {
     config: ReplicaConfig,
-    /// Unchanged while the disk fails.
+    /// The Raft node and its registry. While the disk fails it gets no inputs, and afterwards it is
+    /// replaced by one that is read from the disk.
     replica: Replica,
+    /// Set while the disk fails.
     halted: Option<StorageFailure>,
     /// The registry for readers, as of the last round. While the disk fails, as of the last round
     /// before the failure.
@@ -79,22 +81,31 @@ pub struct ReadyHandler<S, O, C> {
     proposals: PendingProposals,
     reads: PendingReads,
     snapshots: Snapshots,
+    /// See [`ConsensusStatus::caught_up`].
     caught_up: bool,
     /// See [`ConsensusStatus::was_stalled`].
     was_stalled: bool,
+    /// Whether Raft could answer reads at the last check. When it becomes able to, the waiting
+    /// reads are requested at once.
     could_read: bool,
+    /// The leader at the last change of the role, to log when it changes.
     leader_id: u64,
     /// Remaining ticks to find a successor. `None` unless the replica is stopping.
-    stopping: Option<u32>,
+    ticks_until_stop: Option<u32>,
     ticks_to_file_check: u32,
 }
 
 /// The requests of one round, by type.
 #[derive(Default)]
 struct RoundInputs {
+    /// Commands that expire leases. They are proposed first, and no limit of waiting proposals
+    /// applies to them.
     expiries: Vec<(Bytes, Reply<Answer>)>,
+    /// Commands with [`Priority::High`].
     first_proposals: Vec<(Bytes, Reply<Answer>)>,
+    /// Commands with [`Priority::Normal`].
     proposals: Vec<(Bytes, Reply<Answer>)>,
+    /// The size of the commands in `first_proposals` and `proposals`.
     proposed_bytes: usize,
     reads: Vec<Reply<u64>>,
 }
@@ -131,7 +142,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             was_stalled: false,
             could_read: false,
             leader_id: 0,
-            stopping: None,
+            ticks_until_stop: None,
             ticks_to_file_check: FILE_CHECK_TICKS,
         };
         ready_handler.campaign_alone();
@@ -169,7 +180,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// leader. The registry for readers counts as outdated until a leader has answered a read.
     pub fn report_stall(&mut self) {
         self.was_stalled = true;
-        // The answer to the replica's own read may be older than the stall.
+        // A pending read of the replica itself may have been answered before the stall, and would
+        // then clear `was_stalled` wrongly. The next round requests a new one.
         self.reads.remove_own();
     }
 
@@ -201,6 +213,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             fatal: None,
         };
 
+        // While the disk fails, the Raft node keeps its state from before the failure. It may still
+        // claim to lead, so its role is not reported.
         if let Some(halt) = &self.halted {
             status.role = Role::Follower;
             status.leader_id = halt.leader_id;
@@ -215,7 +229,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// Whether the replica was stopped and has no work left.
     pub fn is_done(&self) -> bool {
         let leads = self.halted.is_none() && self.replica.role() == Role::Leader;
-        self.stopping.is_some_and(|ticks| ticks == 0 || !leads)
+        self.ticks_until_stop
+            .is_some_and(|ticks| ticks == 0 || !leads)
     }
 
     /// Reports the final status to the listener.
@@ -252,27 +267,16 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let mut gathered = RoundInputs::default();
         for input in inputs.into_iter().take(ROUND_INPUTS_MAX) {
             self.handle_input(input, &mut gathered)?;
-            // The next input stays in the queue.
+            // The size is checked after an input and not before the next one, because an input that
+            // was taken from the queue cannot be put back.
             if gathered.proposed_bytes >= ROUND_BYTES_MAX {
                 break;
             }
         }
 
         self.propose(gathered.expiries);
-        for (proposals, priority) in [
-            (gathered.first_proposals, Priority::High),
-            (gathered.proposals, Priority::Normal),
-        ] {
-            match self.proposals.room_for(proposals.len(), priority) {
-                Ok(()) => self.propose(proposals),
-                Err(error) => {
-                    for (_, reply) in proposals {
-                        // The caller may have given up.
-                        let _ = reply.send(Err(error.clone()));
-                    }
-                }
-            }
-        }
+        self.propose_if_room(gathered.first_proposals, Priority::High);
+        self.propose_if_room(gathered.proposals, Priority::Normal);
 
         if let Some(read) = self.reads.add(gathered.reads) {
             self.request_read(read);
@@ -299,6 +303,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 message,
                 state,
             } => ignore_refused(self.replica.step_snapshot(from_disk, *message, *state))?,
+            // An expiry is never forwarded, because only the leader gets all keepalives.
             Input::ExpireLeases(_, reply) if self.replica.role() != Role::Leader => {
                 let _ = reply.send(Err(self.refusal(NotProposed::NoLeader)));
             }
@@ -324,7 +329,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                     id: self.replica.id(),
                 });
             }
-            Input::Snapshot(done) => self.snapshots.take(done),
+            Input::Snapshot(done) => self.snapshots.task_ended(done),
             Input::Report(Report::Unreachable(peer)) => self.replica.report_unreachable(peer),
             Input::Report(Report::ProcessEnded(peer)) => self.replica.report_process_ended(peer),
             Input::Report(Report::SnapshotEnded { peer, arrived }) => {
@@ -332,10 +337,23 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             }
             Input::Stop => {
                 let has_successor = self.replica.transfer_leadership(None).is_ok();
-                self.stopping = Some(if has_successor { TRANSFER_TICKS } else { 0 });
+                self.ticks_until_stop = Some(if has_successor { TRANSFER_TICKS } else { 0 });
             }
         }
         Ok(())
+    }
+
+    /// Proposes all commands, or refuses all of them if too many proposals wait for their results.
+    fn propose_if_room(&mut self, proposals: Vec<(Bytes, Reply<Answer>)>, priority: Priority) {
+        match self.proposals.room_for(proposals.len(), priority) {
+            Ok(()) => self.propose(proposals),
+            Err(error) => {
+                for (_, reply) in proposals {
+                    // The caller may have given up.
+                    let _ = reply.send(Err(error.clone()));
+                }
+            }
+        }
     }
 
     /// Proposes the commands of a round in one message.
@@ -360,17 +378,16 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     fn change(&mut self, change: &Change, record: Record, reply: Reply<Option<u64>>) {
-        let proposed = self.propose_change(change, record);
-
-        // The caller may have given up.
-        let _ = match proposed {
-            Ok((id, ChangeProposal::Appended)) => {
-                self.proposals.add_change(id, reply);
-                return;
+        // A failed send is ignored, because the caller may have given up.
+        match self.propose_change(change, record) {
+            Ok((id, ChangeProposal::Appended)) => self.proposals.add_change(id, reply),
+            Ok((_, ChangeProposal::Unchanged)) => {
+                let _ = reply.send(Ok(None));
             }
-            Ok((_, ChangeProposal::Unchanged)) => reply.send(Ok(None)),
-            Err(error) => reply.send(Err(error)),
-        };
+            Err(error) => {
+                let _ = reply.send(Err(error));
+            }
+        }
     }
 
     fn propose_change(
@@ -405,7 +422,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     fn request_read(&mut self, read: u64) {
-        // Raft would drop it silently. It is requested later.
+        // Without a leader that has committed an entry of its term, Raft would drop the request
+        // silently. The read stays pending, and `request_reads` requests it when that changes.
         if self.replica.can_read() {
             self.replica.read_index(read);
         }
@@ -420,10 +438,17 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         for read in self.reads.tick() {
             self.request_read(read);
         }
-        if let Some(ticks) = &mut self.stopping {
+        if let Some(ticks) = &mut self.ticks_until_stop {
             *ticks = ticks.saturating_sub(1);
         }
 
+        self.check_files_if_due()
+    }
+
+    /// Checks once in [`FILE_CHECK_TICKS`] that the files of the log still exist. Writes to a
+    /// deleted file succeed, so the loss would otherwise go unnoticed until the next segment
+    /// begins.
+    fn check_files_if_due(&mut self) -> Result<(), FatalError> {
         self.ticks_to_file_check -= 1;
         if self.ticks_to_file_check > 0 {
             return Ok(());

@@ -16,7 +16,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 pub struct RemovalNotice {
     /// The replica that answered.
     pub from: u64,
-    /// The last entry that it has applied.
+    /// The index of the last entry that the answering replica has applied.
     pub applied: u64,
     /// The voters after that entry, with their addresses.
     pub voters: BTreeMap<u64, String>,

@@ -9,8 +9,8 @@ use std::time::Duration;
 /// A replica serves for this time after it was current. An election takes less.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// The same for a replica that was the leader, and has not noticed its successor. The successor
-/// does not get the keepalives that this replica confirms.
+/// The grace period of a leader that may not have noticed its successor. It is short, because the
+/// successor does not get the keepalives that this replica confirms.
 const GRACE_OF_LEADER: Duration = Duration::from_millis(300);
 
 /// How long the answer of another replica counts. So one lost answer brings no client back.
@@ -28,7 +28,7 @@ pub enum Serving {
 /// Observations of this replica and the others. All times count from one instant.
 #[derive(Debug, Default)]
 pub struct ServingCheck {
-    /// Set while this replica is not current.
+    /// The end of the grace period. `None` while this replica is current.
     grace_ends: Option<Duration>,
     /// When another replica was last current, and its leader.
     other: Option<(Duration, u64)>,
@@ -42,7 +42,8 @@ impl ServingCheck {
             return false;
         }
         let grace = if leads { GRACE_OF_LEADER } else { GRACE };
-        *self.grace_ends.get_or_insert(now + grace) <= now
+        let grace_ends = *self.grace_ends.get_or_insert(now + grace);
+        grace_ends <= now
     }
 
     /// Records that another replica is current, with a leader that is not this replica.

@@ -82,6 +82,8 @@ pub fn start<O: ApplyListener + Send + 'static>(
     let reports = inputs.clone();
     let streams = peers.open_streams(move |report| {
         let queued = reports.try_send(Input::Report(report));
+        // Only a report that met a full queue is worth repeating. A closed queue will never take
+        // it.
         !matches!(queued, Err(TrySendError::Full(_)))
     });
 
@@ -95,8 +97,9 @@ pub fn start<O: ApplyListener + Send + 'static>(
     let (status, status_receiver) = watch::channel(ready_handler.status());
     let registry = ready_handler.registry();
 
-    // Shorter than the time in which the others can elect a leader after the last heartbeat of this
-    // one.
+    // A stall must be detected before the others can elect a new leader. They wait an election
+    // timeout after the last heartbeat, which may have been sent one heartbeat interval before the
+    // stall began.
     let stall_limit_ticks = config.election_ticks.saturating_sub(config.heartbeat_ticks);
     let stall_limit = config.tick_interval * u32::try_from(stall_limit_ticks).unwrap_or(u32::MAX);
     let shared = Arc::new(Shared::new(stall_limit));

@@ -19,8 +19,8 @@ pub struct ConsensusStatus {
     pub id: u64,
     pub role: Role,
     pub term: u64,
-    /// The current leader, which may be this replica. 0 if none is known: an election timeout after
-    /// a leader lost its quorum, or a follower its leader.
+    /// The current leader, which may be this replica. 0 if none is known. A leader that has lost
+    /// its quorum, or a follower that has lost its leader, shows 0 after an election timeout.
     pub leader_id: u64,
     /// Members that answered this leader within two election timeouts. Empty on other replicas.
     pub followers: Vec<u64>,

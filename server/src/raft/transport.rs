@@ -60,7 +60,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 const NON_MEMBERS_MAX: usize = 16;
 
 /// How long a batch of keepalives may take. Meanwhile the sender collects the next one.
-const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
+const FORWARD_KEEPALIVES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reports to Raft about sent messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub struct Member {
     /// `host:port`, as the other replicas reach it.
     #[prost(string, tag = 1)]
     pub address: String,
-    /// The id of its data directory. Never 0.
+    /// The id of the member's data directory. Never 0.
     #[prost(fixed64, tag = 2)]
     pub disk_id: u64,
 }
@@ -89,7 +89,7 @@ pub struct Member {
 pub struct LocalReplica {
     pub id: u64,
     pub cluster_id: u64,
-    /// Its address and data directory.
+    /// The address and disk id of this replica.
     pub contact: Member,
     pub dialer: Dialer,
 }
@@ -125,7 +125,7 @@ struct Peer {
     /// The client for single requests.
     calls: PeerClient<Channel>,
     channel: Channel,
-    /// Whether it failed to answer the last heartbeat or query.
+    /// Whether the peer failed to answer the last heartbeat or query.
     is_silent: Arc<AtomicBool>,
 }
 
@@ -172,6 +172,8 @@ impl Peers {
         let mut known = self.write();
         let mut before = std::mem::take(&mut known.members);
         for (id, mut contact) in members.filter(|(id, _)| *id != self.inner.local.id) {
+            // The configured address overrides the one in the log, and an address that the member
+            // has announced itself overrides both.
             if let Some(configured) = known.configured.get(&id) {
                 contact.address.clone_from(configured);
             }
@@ -181,6 +183,7 @@ impl Peers {
                 contact.clone_from(announced);
             }
 
+            // A member with the same address and disk keeps its connections.
             let kept = before.remove(&id).filter(|peer| peer.contact == contact);
             if let Some(peer) = kept.or_else(|| self.inner.open(id, contact)) {
                 known.members.insert(id, peer);
@@ -204,7 +207,8 @@ impl Peers {
         let is_own =
             id == self.inner.local.id || contact.disk_id == self.inner.local.contact.disk_id;
         let update = |known: &AddressBook| known.update_by(id, &contact, answer);
-        // Most calls change nothing, so the read lock is tried first.
+        // Most calls change nothing, so the read lock is tried first. The address book may change
+        // before the write lock is taken, so the update is computed again below.
         if is_own || contact.address.is_empty() || update(&self.read()) == AddressUpdate::Nothing {
             return;
         }
@@ -298,7 +302,13 @@ impl Peers {
         };
         let mut client = peer.calls.clone();
         let call = client.forward_keepalives(request);
-        error::within(RENEW_TIMEOUT, peer.id, &peer.contact.address, call).await
+        error::within(
+            FORWARD_KEEPALIVES_TIMEOUT,
+            peer.id,
+            &peer.contact.address,
+            call,
+        )
+        .await
     }
 
     /// Asks another member for its identity, and what it knows of this replica.

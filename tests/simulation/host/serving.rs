@@ -404,7 +404,7 @@ impl Host {
             let mut said = Vec::new();
             for (stream, watching) in &mut self.streams {
                 while let Poll::Ready(news) = watching.poll_update(&context) {
-                    said.push((*stream, news.arrived(self.cut_off)));
+                    said.push((*stream, news.decoded(self.cut_off)));
                 }
             }
             for (stream, arrived) in said {

@@ -16,8 +16,8 @@ use crate::path::{self, Usage};
 
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Files are not replaced at the same time. So a problem counts if it is still there at the second
-/// reading.
+/// The number of failed readings after which a problem is reported. The three files are replaced
+/// one after another, so a single reading may find a new key beside the old certificate.
 const FAILURES_MIN: u32 = 2;
 
 /// How long a new certificate must be valid before it replaces a valid one, in seconds. Other
@@ -30,7 +30,7 @@ pub(super) struct Files {
     read_at: Instant,
     contents: Contents,
     pub(super) loaded: Arc<Loaded>,
-    /// The last error, and how often it was found.
+    /// The last error, and the number of consecutive readings that have failed.
     problem: Option<(TlsError, u32)>,
     /// The beginning of the last certificate that had to wait, so that the log names it once.
     announced: Option<u64>,
@@ -88,9 +88,11 @@ impl Files {
             new.check_server_auth(&settings.directory)?;
         }
 
+        // Others would refuse a certificate that is not valid yet by their clock. So the switch
+        // waits for `CLOCK_MARGIN`, but the margin ends when the old certificate expires.
         let now = now();
-        let old_ends = self.loaded.certificate.not_after;
-        let switch_at = (new.valid_from + CLOCK_MARGIN).min(old_ends.max(new.valid_from));
+        let old_expiry = self.loaded.certificate.not_after;
+        let switch_at = (new.valid_from + CLOCK_MARGIN).min(old_expiry.max(new.valid_from));
         if now < switch_at && read.certificate != self.contents.certificate {
             return self.wait_for(new.valid_from, read.ca, settings);
         }
@@ -103,8 +105,8 @@ impl Files {
         Ok(())
     }
 
-    /// Keeps the certificate while the new one is not valid yet. The new CAs are used at once, if
-    /// they accept it.
+    /// Keeps the old certificate while the new one is not valid yet. The new CAs are used at once,
+    /// if they accept the old certificate.
     fn wait_for(&mut self, begins: u64, ca: Vec<u8>, settings: &Settings) -> Result<(), TlsError> {
         if ca != self.contents.ca {
             let mixed = Contents {
@@ -167,7 +169,7 @@ impl Contents {
             settings.error(KEY_FILE, reason)
         })?;
 
-        // The file can have several certificates of one CA.
+        // The file can have several certificates of one CA. The one that expires last counts.
         let validity_of = |ca: &TrustAnchor<'_>| {
             roots
                 .roots
@@ -178,10 +180,11 @@ impl Contents {
                 .max_by_key(|validity| validity.not_after)
                 .unwrap_or(Validity::UNLIMITED)
         };
-        let ca_ends = |ca: &TrustAnchor<'_>| validity_of(ca).not_after;
-        let path_for = |usage| path::best(leaf, intermediates, &roots, usage, now(), ca_ends);
+        let ca_expiry = |ca: &TrustAnchor<'_>| validity_of(ca).not_after;
+        let path_for = |usage| path::best(leaf, intermediates, &roots, usage, now(), ca_expiry);
 
-        // Others trust the same CAs. They would refuse this certificate.
+        // The certificate is checked as other processes will check it, since they trust the same
+        // CAs. A certificate that they would refuse must not replace one that works.
         let path = path_for(Usage::Client).map_err(|error| invalid(error.to_string()))?;
         if settings.revoked.contains(&certificate.identity) {
             let identity = certificate.identity;

@@ -63,18 +63,18 @@ fn parse_label(text: &str) -> Result<String, &'static str> {
 
 pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError> {
     let ca = args.out.join("ca");
-    let yours = args.out.join("operator");
-    let is_new = !ca.exists();
-    if is_new && yours.exists() {
+    let operator_directory = args.out.join("operator");
+    let is_new_ca = !ca.exists();
+    if is_new_ca && operator_directory.exists() {
         let message = format!(
             "{} exists, but its CA is not in {}",
-            yours.display(),
+            operator_directory.display(),
             ca.display()
         );
         let hint = "put the CA back. For a new registry, name another directory with --out";
         return Err(CliError::new(ExitCode::Refused, message).hint(hint));
     }
-    let authority = if is_new {
+    let authority = if is_new_ca {
         create_authority(&ca)?
     } else {
         Authority::read(&ca).map_err(invalid)?
@@ -85,7 +85,9 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     let replica = issue(Role::Replica(None), &replica_hosts(args))?;
     let sync = issue(Role::Source(args.source.as_str().into()), &[])?;
     let operator = issue(Role::Operator(user_name().into()), &[])?;
-    operator.write(&yours).map_err(not_written(&yours))?;
+    operator
+        .write(&operator_directory)
+        .map_err(not_written(&operator_directory))?;
 
     let mut items = vec![
         secret(args, &args.namespace, "replica", &replica),
@@ -98,7 +100,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     output.result(&list, |list| format!("{list:#}\n"))?;
 
-    let origin = if is_new {
+    let origin = if is_new_ca {
         "a new CA. Keep a copy: renewals need it. Its key is in no Secret"
     } else {
         "the existing CA has signed new certificates"
@@ -106,7 +108,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     output.note(&format!(
         "{}: {origin}\nFor yourself: export TRIMTAB_TLS={}",
         ca.display(),
-        yours.display()
+        operator_directory.display()
     ));
     Ok(())
 }

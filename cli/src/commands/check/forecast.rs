@@ -9,7 +9,7 @@ use crate::output::format::format_rate;
 const BAKE_MINUTES: f64 = 10.0;
 const OTHER_MINUTES: f64 = 5.0;
 
-/// A bake needs so many calls to the canary.
+/// The minimum number of calls to the canary that a bake needs.
 const BAKE_CALLS_MIN: f64 = 30.0;
 
 /// With fewer calls a second, the default bake ends without proof that failures are rare.
@@ -39,7 +39,9 @@ pub(super) fn describe(
         ));
     }
 
-    let bake_minutes = BAKE_MINUTES.max(2.0 * BAKE_CALLS_MIN / rate / 60.0);
+    // The canary gets half of the calls, so the service needs twice the minimum number.
+    let seconds_for_calls = 2.0 * BAKE_CALLS_MIN / rate;
+    let bake_minutes = BAKE_MINUTES.max(seconds_for_calls / 60.0);
     let time = format!(
         "At {}, the default plan takes about {:.0} minutes",
         format_rate(rate),

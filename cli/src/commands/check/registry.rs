@@ -6,11 +6,15 @@ use trimtab_proto::v1::{Alarm, AlarmKind, Severity, StatusResponse};
 
 use super::Check;
 
+/// With fewer voters, the loss of one replica ends the quorum.
+const VOTERS_ADVISED: usize = 3;
+
 pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
     let mut checks = vec![replicas(status), tls(status, uses_tls), webhook(status)];
     checks.extend(versions(status));
 
-    // An alarm of a subject replaces the check that would pass.
+    // An alarm replaces a passed check of the same subject. Otherwise the list would say both that
+    // the subject is fine and that it is not.
     for alarm in &status.alarms {
         let raised = alarm_check(subject(alarm), alarm);
         checks.retain(|check| check.name != raised.name || check.result != super::Outcome::Passed);
@@ -76,7 +80,7 @@ fn replicas(status: &StatusResponse) -> Check {
             found,
             "To see which are missing: trimtab cluster status",
         )
-    } else if voters < 3 {
+    } else if voters < VOTERS_ADVISED {
         let message = format!("{found}, but the loss of one would stop all changes");
         Check::warning(
             "replicas",

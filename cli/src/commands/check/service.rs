@@ -14,15 +14,18 @@ use super::{Check, registry};
 use crate::error::CliError;
 use crate::output::format::format_rate;
 
-/// `trimtab status` shows the other alarms.
+/// The maximum number of alarms that are listed. `trimtab status` shows the others.
 const ALARMS_SHOWN: usize = 10;
+
+/// With fewer ready instances in a release, one faulty machine looks like a bad release.
+const READY_INSTANCES_ADVISED: u32 = 3;
 
 /// What is known about the metrics of the instances.
 #[derive(Debug)]
 pub(super) enum Metrics {
-    /// No instance names an endpoint for them.
+    /// No instance names a metrics endpoint.
     None,
-    /// The role of this client may not make a replica read them.
+    /// The role of this client may not make a replica read the metrics.
     NotPermitted,
     Unreadable(String),
     Found(InspectMetricsResponse),
@@ -50,14 +53,11 @@ pub(super) async fn inspect(
         return Ok(Metrics::None);
     }
 
-    let error = match admin.inspect_metrics(request).await {
-        Ok(found) => return Ok(Metrics::Found(found)),
-        Err(error) => error,
-    };
-    match error {
-        Error::PermissionDenied(_) => Ok(Metrics::NotPermitted),
-        Error::Refused(_) => Ok(Metrics::Unreadable(error.to_string())),
-        _ => Err(error.into()),
+    match admin.inspect_metrics(request).await {
+        Ok(found) => Ok(Metrics::Found(found)),
+        Err(Error::PermissionDenied(_)) => Ok(Metrics::NotPermitted),
+        Err(error @ Error::Refused(_)) => Ok(Metrics::Unreadable(error.to_string())),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -141,7 +141,8 @@ pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check>
     checks
 }
 
-/// The links through which a failover would work. Each other one has an alarm.
+/// Returns a check for each link to another region. A broken link is left out, because an alarm
+/// already reports it.
 pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
     let service = &status.service;
     let policy = status.route.as_ref().and_then(|route| route.policy);
@@ -217,7 +218,7 @@ fn instances(status: &DescribeResponse) -> Check {
             message,
             format!("To see why: trimtab status {service}"),
         )
-    } else if weighted().any(|group| group.ready < 3) {
+    } else if weighted().any(|group| group.ready < READY_INSTANCES_ADVISED) {
         let advice =
             "Run three of each release. With fewer, a faulty machine looks like a bad release";
         Check::warning("instances", found, advice)
@@ -226,7 +227,8 @@ fn instances(status: &DescribeResponse) -> Check {
     }
 }
 
-/// The first instance that says why it is not ready, such as one with a wrong port.
+/// Returns a warning for the first instance that says why it is not ready, such as one with a wrong
+/// port.
 fn not_ready(status: &DescribeResponse) -> Option<Check> {
     status.instances.iter().find_map(|detail| {
         let instance = detail.instance.as_ref()?;
@@ -243,6 +245,7 @@ fn not_ready(status: &DescribeResponse) -> Option<Check> {
 
 fn callers(status: &DescribeResponse) -> Check {
     let service = &status.service;
+    // A link watches the service like a caller, but sends no calls. So links alone are not enough.
     let links = status
         .third_party_callers
         .iter()

@@ -38,7 +38,8 @@ fn summary(replicas: &[ReplicaStatus]) -> String {
             replica.address.clone().into(),
             role(replica),
         ];
-        // The alarms have the reason why it did not answer.
+        // An unreachable replica has no values for the other columns. The alarms say why it did not
+        // answer.
         if replica.reachable {
             row.extend([
                 replica.term.to_string().into(),

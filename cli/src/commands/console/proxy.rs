@@ -22,17 +22,18 @@ use trimtab_server::api::http::same_origin::{check_host, check_origin};
 use crate::actor::default_actor;
 use crate::error::{CliError, ExitCode};
 
-/// More than a replica accepts, and than any of its errors has.
+/// The size limit of a body that the proxy reads. It is larger than any request that a replica
+/// accepts, and than any error that a replica returns.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// Longer than a replica takes to respond to a change, also without a quorum.
+/// The time limit of a change. It is longer than a replica takes to respond, even without a quorum.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(15);
 
 pub(super) struct Proxy {
     replicas: Replicas,
     token: String,
-    /// The name includes the port, because a browser keeps one set of cookies for all ports of a
-    /// host.
+    /// The name of the cookie with the token. It includes the port, because a browser keeps one set
+    /// of cookies for all ports of a host.
     cookie_name: String,
 }
 
@@ -78,7 +79,8 @@ impl Proxy {
             return None;
         }
 
-        // With two slashes, the path would name another host.
+        // A browser reads `//name` as another host. So the location gets exactly one leading slash,
+        // or the redirect could lead to a foreign site.
         let mut location = format!("/{}", uri.path().trim_start_matches(['/', '\\']));
         if !others.is_empty() {
             location = format!("{location}?{}", others.join("&"));
@@ -107,6 +109,7 @@ impl Proxy {
         let attempt = |channel| send(channel, &head, body.clone());
         let sent = self.replicas.open("the request", retry, deadline, attempt);
         let (response, connection) = sent.await?;
+        // This replica may have old data, so the next request goes to another one.
         if response.headers().contains_key(STALE_HEADER) {
             self.replicas.fail_over(connection);
         }
@@ -139,7 +142,8 @@ async fn send(
     let mut request = http::Request::new(tonic::body::Body::new(Full::new(body)));
     *request.method_mut() = head.method.clone();
     *request.uri_mut() = head.uri.clone();
-    // With another content type, the replica could take it for gRPC.
+    // Only a JSON content type is passed on. With another one, the replica could take the request
+    // for gRPC.
     let content_type = head.headers.get(CONTENT_TYPE);
     if let Some(json) = content_type.filter(|name| name.as_bytes().starts_with(b"application/json"))
     {

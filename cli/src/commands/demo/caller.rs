@@ -58,7 +58,7 @@ pub(super) struct CallerArgs {
     deadline: Duration,
 }
 
-/// Makes calls until it is asked to stop. Then it waits for the last calls.
+/// Makes calls until the process is asked to stop, and then waits for the last calls.
 pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut stdin = PipedLines::from_stdin();
     let client = global.client(&args.name)?;
@@ -109,15 +109,15 @@ async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Durat
         Err(_) => Err(Status::deadline_exceeded("no response in time")),
     };
 
-    let release = |metadata: &MetadataMap| {
+    let release_in = |metadata: &MetadataMap| {
         let release = metadata.get(RELEASE_HEADER)?.to_str().ok()?;
         Some(release.to_owned())
     };
     let (release, error) = match &answer {
-        Ok(answer) => (release(answer.metadata()), None),
+        Ok(answer) => (release_in(answer.metadata()), None),
         Err(status) => {
             let error = format!("{:?}: {}", status.code(), status.message());
-            (release(status.metadata()), Some(error))
+            (release_in(status.metadata()), Some(error))
         }
     };
 

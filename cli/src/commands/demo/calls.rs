@@ -13,7 +13,7 @@ const REASONS_MAX: usize = 5;
 /// One call, as callers print it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EndedCall {
-    /// The number of calls that its caller began before it.
+    /// The number of calls that the same caller began before this call.
     pub(super) number: u64,
     /// The start of the call, in seconds since 1970.
     pub(super) began: f64,
@@ -27,12 +27,13 @@ pub(super) struct EndedCall {
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct Tally {
     pub(super) calls: u64,
-    /// The number of these calls that were answered with an error.
+    /// The number of calls that were answered with an error.
     pub(super) errors: u64,
-    /// The sum of their durations.
+    /// The sum of the durations of the calls.
     pub(super) seconds: f64,
 }
 
+/// The counts of the calls that have ended.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Calls {
     pub(super) releases: BTreeMap<String, Tally>,
@@ -42,10 +43,11 @@ pub(super) struct Calls {
     pub(super) reasons: Vec<String>,
 }
 
-/// The calls of all callers.
+/// A shared handle to one [`Calls`]. The tasks that read the output of the callers add to the
+/// counts, and the screen and the story take snapshots of them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ClientCalls {
-    all: Arc<Mutex<Calls>>,
+pub(super) struct SharedCalls {
+    calls: Arc<Mutex<Calls>>,
 }
 
 /// The current time in seconds since 1970.
@@ -82,20 +84,20 @@ impl Calls {
             + self.lost
     }
 
-    pub(super) fn to(&self, release: &str) -> Tally {
+    pub(super) fn answered_by(&self, release: &str) -> Tally {
         self.releases.get(release).copied().unwrap_or_default()
     }
 }
 
-impl ClientCalls {
-    /// Adds a line that a caller has printed.
+impl SharedCalls {
+    /// Counts the call in a line that a caller has printed. A line that is not a call is ignored.
     pub(super) fn add(&self, line: &str) {
         if let Ok(call) = serde_json::from_str(line) {
-            self.all.lock().add(&call);
+            self.calls.lock().add(&call);
         }
     }
 
-    pub(super) fn all(&self) -> Calls {
-        self.all.lock().clone()
+    pub(super) fn snapshot(&self) -> Calls {
+        self.calls.lock().clone()
     }
 }

@@ -50,7 +50,7 @@ pub(super) struct Instance {
     handling: Handling,
     faults: watch::Receiver<Faults>,
     calls: AtomicU64,
-    /// Locked during each call, with `--serial`.
+    /// With `--serial`, each call holds this lock while its latency passes.
     worker: Mutex<()>,
     headers: HeaderMap,
     /// The service that each call needs, with `--calls`.
@@ -117,7 +117,8 @@ impl Instance {
         response
     }
 
-    /// Returns whether the response has its title.
+    /// Does the work of one call: waits for the latency, calls the dependency, and applies the
+    /// fault. Returns whether the response gets its title.
     async fn work(&self) -> Result<bool, Status> {
         let faults = *self.faults.borrow();
         let worker = if self.handling.serial {

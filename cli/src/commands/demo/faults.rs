@@ -6,10 +6,12 @@ use std::time::Duration;
 use clap::{Args, Parser};
 use trimtab_admin::percent::{Percent, WHOLE};
 
-/// Near `WHOLE` divided by the golden ratio, and without a common divisor. So its multiples are
-/// spread evenly in any short run.
+/// The distance between the points of two consecutive calls, on a circle of `WHOLE` points. The
+/// stride has no common divisor with `WHOLE`, so `WHOLE` calls hit each point once. It is near
+/// `WHOLE` divided by the golden ratio, so even a few calls are spread evenly.
 const STRIDE: u64 = 6_181;
 
+/// The largest factor that `--slow` accepts.
 const SLOW_MAX: f64 = 10_000.0;
 
 #[derive(Debug, Clone, Copy, Args)]
@@ -53,9 +55,12 @@ struct Line {
 }
 
 impl Faults {
-    /// The fault of the call with this number, from 0. Consecutive numbers have the right shares.
+    /// Returns the fault of a call, if it has one. Calls are numbered from 0. In a run of
+    /// consecutive numbers, each fault occurs with about its configured share.
     pub(super) fn for_call(&self, number: u64) -> Option<Fault> {
         let whole = u64::from(WHOLE);
+        // Without the `+ 1`, the first call would have point 0, and would get a fault however small
+        // the share of that fault is.
         let point = (number % whole + 1) * STRIDE % whole;
         let shares = [
             (self.fail, Fault::Fail),
@@ -64,6 +69,7 @@ impl Faults {
             (self.no_title, Fault::NoTitle),
         ];
 
+        // Each fault covers a range of points that is as long as its share.
         let mut end = 0;
         for (share, fault) in shares {
             end += u64::from(share.basis_points());

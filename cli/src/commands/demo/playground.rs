@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use serde::Serialize;
 use trimtab_tls::Role;
 
-use super::calls::ClientCalls;
+use super::calls::SharedCalls;
 use super::processes::Processes;
 use super::screen::Screen;
 use super::{CATALOG, FRONTEND};
 use crate::error::CliError;
 use crate::output::Output;
+
+/// One in this many calls goes to the frontend. The others go directly to the catalog.
+const FRONTEND_ONE_IN: u32 = 4;
 
 /// The data that a user needs to try commands.
 #[derive(Debug, Serialize)]
@@ -19,19 +22,20 @@ struct Playground {
     /// The address of the console, with its token.
     console: String,
     endpoints: String,
-    /// The directory with the certificate of an operator. `None`: without TLS.
+    /// The directory with the certificate of an operator. `None` if the demo runs without TLS.
     tls: Option<PathBuf>,
     /// The directory of this program, for PATH.
     program_directory: String,
 }
 
-/// Starts everything and prints how to use it. Then it shows the calls until it is dropped.
+/// Starts a registry, a shop and its callers, and prints commands to try on them. Then shows the
+/// calls to the catalog until the caller drops this future.
 pub(super) async fn stay(
     calls_per_second: u32,
     processes: &mut Processes,
     output: Output,
 ) -> Result<(), CliError> {
-    let calls = ClientCalls::default();
+    let calls = SharedCalls::default();
     let screen = Screen::open(calls.clone());
     screen.headline("starting a registry, a shop and its callers");
 
@@ -42,12 +46,15 @@ pub(super) async fn stay(
         .start_servers(CATALOG, "v3", &["--fail", "20%"])
         .await?;
 
-    // The screen shows the calls that go to the catalog directly.
+    // The screen shows only the calls that go directly to the catalog. So the callers of the
+    // frontend get a counter of their own, which is never read.
+    let frontend_rate = calls_per_second / FRONTEND_ONE_IN;
+    let catalog_rate = calls_per_second - frontend_rate;
     processes
-        .start_callers(FRONTEND, calls_per_second / 4, &ClientCalls::default())
+        .start_callers(FRONTEND, frontend_rate, &SharedCalls::default())
         .await?;
     processes
-        .start_callers(CATALOG, calls_per_second - calls_per_second / 4, &calls)
+        .start_callers(CATALOG, catalog_rate, &calls)
         .await?;
     drop(screen);
 
@@ -62,8 +69,8 @@ pub(super) async fn stay(
     };
     output.line(&playground, Playground::guide)?;
 
-    // Shows which release gets the calls, until Ctrl-C.
-    let _calls = Screen::open(calls);
+    // The screen shows which release gets the calls. It must stay open until Ctrl-C.
+    let _screen = Screen::open(calls);
     std::future::pending().await
 }
 

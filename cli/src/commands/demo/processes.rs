@@ -17,7 +17,7 @@ use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::issue::Authority;
 use trimtab_tls::{Credentials, Role, TlsError};
 
-use super::calls::ClientCalls;
+use super::calls::SharedCalls;
 use super::{CART, CATALOG, FRONTEND};
 use crate::commands::{cert, console};
 use crate::error::{CliError, ExitCode};
@@ -37,13 +37,14 @@ const READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time limit for the last calls of a caller.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The certificates must outlast the demo.
+/// The lifetime of the certificates, which must outlast the demo.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// The number of log lines that are quoted if a process fails.
 const QUOTED_LINES: usize = 3;
 
-/// A running program. It is killed when dropped. Its stdin closes when the demo ends.
+/// A running program. The program is killed when this value is dropped. The demo holds the
+/// program's stdin, so the program sees the end of its input if the demo dies.
 #[derive(Debug)]
 pub(super) struct Process {
     name: String,
@@ -68,14 +69,15 @@ struct Caller {
 
 #[derive(Debug)]
 pub(super) struct Processes {
-    /// Removed at the end, with all files in it.
+    /// The directory for data, logs and certificates. It is removed at the end of the demo.
     directory: TempDir,
     replicas: Vec<Replica>,
     servers: Vec<Process>,
     callers: Vec<Caller>,
+    /// Bound sockets that keep other programs from getting the ports of the replicas.
     reservations: Vec<TcpSocket>,
 
-    /// Signs the certificates of all processes. `None`: without TLS.
+    /// Signs the certificates of all processes. `None` if the demo runs without TLS.
     authority: Option<Authority>,
 }
 
@@ -107,7 +109,8 @@ impl Process {
             }
         }
 
-        // Ctrl-C reaches only the demo, which then ends the other processes in order.
+        // In a process group of its own, the program does not get the Ctrl-C of the terminal. Only
+        // the demo gets it, and then ends the other processes in order.
         #[cfg(unix)]
         command.process_group(0);
 
@@ -123,7 +126,7 @@ impl Process {
         })
     }
 
-    /// Waits for the first line of its output, and returns it.
+    /// Waits for the next line of the program's output, and returns the line.
     async fn ready(&mut self) -> Result<String, CliError> {
         let line = async {
             match &mut self.stdout {
@@ -138,18 +141,21 @@ impl Process {
         }
     }
 
-    /// Kills it with SIGKILL.
+    /// Kills the process with SIGKILL.
     pub(super) async fn kill(&mut self) {
-        // Fails only if it has already ended.
+        // This fails only if the process has already ended.
         let _ = self.child.kill().await;
     }
 
-    /// Returns the exit status, or `None` if it has not ended within `limit`.
+    /// Returns the exit status, or `None` if the process has not ended within `limit`.
     async fn ended(&mut self, limit: Duration) -> Option<ExitStatus> {
-        timeout(limit, self.child.wait()).await.ok()?.ok()
+        match timeout(limit, self.child.wait()).await {
+            Ok(Ok(status)) => Some(status),
+            Ok(Err(_)) | Err(_) => None,
+        }
     }
 
-    /// Creates an error that quotes the end of its log.
+    /// Creates an error that quotes the end of the process's log.
     pub(super) fn error(&self, what: &str) -> CliError {
         let mut error = CliError::new(ExitCode::Failed, format!("{} {what}", self.name));
         let log = fs::read_to_string(&self.log).unwrap_or_default();
@@ -224,7 +230,7 @@ impl Processes {
         self.spawn_replicas().await?;
         let (url, serving) =
             console::start(self.registry()?, (Ipv4Addr::LOCALHOST, 0).into()).await?;
-        // It ends with this process.
+        // The console serves until this process ends, so its task needs no handle.
         tokio::spawn(serving);
         Ok(url.replacen("/?", "/map?", 1))
     }
@@ -299,8 +305,8 @@ impl Processes {
         self.start_servers(FRONTEND, "v1", &["--calls", CART]).await
     }
 
-    /// Starts the instances of a release, and waits until they are registered. `flags` are those of
-    /// `demo server`.
+    /// Starts the instances of a release, and waits until they are registered. `flags` are passed
+    /// on to `demo server`.
     pub(super) async fn start_servers(
         &mut self,
         service: &str,
@@ -318,6 +324,7 @@ impl Processes {
         command.args(self.tls_flag(&Role::Service(service.into()))?);
 
         let mut process = Process::start(&format!("{service}-{group}"), command, self.directory())?;
+        // The server prints one line for each instance that it has registered.
         for _ in 0..INSTANCES {
             process.ready().await?;
         }
@@ -330,7 +337,7 @@ impl Processes {
         &mut self,
         service: &str,
         calls_per_second: u32,
-        calls: &ClientCalls,
+        calls: &SharedCalls,
     ) -> Result<(), CliError> {
         let rate = (calls_per_second / CALLERS).max(1).to_string();
         for number in 1..=CALLERS {
@@ -351,7 +358,7 @@ impl Processes {
         &mut self,
         name: &str,
         command: Command,
-        calls: &ClientCalls,
+        calls: &SharedCalls,
     ) -> Result<(), CliError> {
         let mut process = Process::start(name, command, self.directory())?;
         let calls = calls.clone();
@@ -370,6 +377,7 @@ impl Processes {
 
     /// Waits until each caller has ended its last calls, and counts them.
     pub(super) async fn finish_callers(&mut self) -> Result<(), CliError> {
+        // Closing its stdin tells a caller to stop.
         for caller in &mut self.callers {
             caller.process.stdin = None;
         }
@@ -378,7 +386,7 @@ impl Processes {
             if !status.is_some_and(|status| status.success()) {
                 return Err(caller.process.error("did not end its calls"));
             }
-            // The reader ends with the process.
+            // The process has ended, so its reader ends after it has counted the last lines.
             let _ = (&mut caller.reader).await;
         }
         Ok(())

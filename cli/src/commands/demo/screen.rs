@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
 
-use super::calls::{Calls, ClientCalls};
+use super::calls::{Calls, SharedCalls};
 use crate::output::format::format_count;
 use crate::output::live::Live;
 use crate::output::table::{BAD, FAINT, GOOD, wrapped};
@@ -35,15 +35,15 @@ pub(super) struct Screen {
 
 #[derive(Debug)]
 struct Shared {
-    calls: ClientCalls,
-    /// The calls at the last drawings, oldest first.
+    calls: SharedCalls,
+    /// The time and the counts of the calls at each of the last drawings, oldest first.
     recent: VecDeque<(Instant, Calls)>,
     live: Live,
     started: Instant,
 }
 
 impl Screen {
-    pub(super) fn open(calls: ClientCalls) -> Self {
+    pub(super) fn open(calls: SharedCalls) -> Self {
         let shared = Arc::new(Mutex::new(Shared {
             calls,
             recent: VecDeque::new(),
@@ -104,17 +104,23 @@ impl Shared {
     }
 
     fn draw(&mut self) {
-        let now = self.calls.all();
+        let now = self.calls.snapshot();
         self.recent.push_back((Instant::now(), now));
         if self.recent.len() > WINDOW + 1 {
             self.recent.pop_front();
         }
 
-        let (Some((from, before)), Some((to, after))) = (self.recent.front(), self.recent.back())
-        else {
+        let Some((oldest_time, before)) = self.recent.front() else {
             return;
         };
-        let seconds = to.duration_since(*from).as_secs_f64().max(0.001);
+        let Some((newest_time, after)) = self.recent.back() else {
+            return;
+        };
+        // The first drawing has only one sample, and the rate must not divide by zero.
+        let seconds = newest_time
+            .duration_since(*oldest_time)
+            .as_secs_f64()
+            .max(0.001);
         let lines = format!("\n{}", live_lines(before, after, seconds));
         self.erase();
         let _ = self.live.draw(&lines, anstream::stderr().lock());
@@ -131,7 +137,7 @@ fn live_lines(before: &Calls, after: &Calls, seconds: f64) -> String {
     };
 
     let line = |(release, now): (&String, &super::calls::Tally)| {
-        let then = before.to(release);
+        let then = before.answered_by(release);
         let calls = now.calls - then.calls;
         let errors = now.errors - then.errors;
 

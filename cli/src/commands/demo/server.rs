@@ -167,8 +167,8 @@ async fn serve(
     Ok(())
 }
 
-/// Plays a server that does not know Trimtab. It runs until `stopping`, and its calls in flight
-/// then fail.
+/// Imitates a server that does not know Trimtab. The server runs until `stopping` is cancelled, and
+/// its calls in flight then fail.
 async fn serve_unregistered(
     instance: Instance,
     args: ServerArgs,

@@ -4,8 +4,8 @@ use tokio::sync::mpsc;
 
 use crate::signals::stdin_lines;
 
-/// The lines of stdin, if it is a pipe. A job in the background must not read its terminal, and
-/// must not end with /dev/null.
+/// The lines of stdin, if it is a pipe. Any other stdin is ignored: a background job that reads its
+/// terminal is stopped, and the immediate end of /dev/null would end the program.
 #[derive(Debug)]
 pub(super) struct PipedLines(Option<mpsc::Receiver<String>>);
 

@@ -11,7 +11,7 @@ use trimtab_admin::percent::WHOLE;
 use trimtab_admin::rollout::{Plan, RolloutKey, Start};
 use trimtab_proto::v1::{ActionKind, GroupRef, Rollout, RolloutState};
 
-use super::calls::{Calls, ClientCalls};
+use super::calls::{Calls, SharedCalls};
 use super::processes::Processes;
 use super::screen::Screen;
 use super::{CART, CATALOG, FRONTEND};
@@ -26,6 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const BAKE: Duration = Duration::from_secs(15);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The leader id of a cluster that has no leader.
+const NO_LEADER: u64 = 0;
 
 /// What has happened in the demo.
 #[derive(Debug, Serialize)]
@@ -45,7 +48,7 @@ struct Chapter {
 pub(super) struct Story<'a> {
     pub(super) processes: &'a mut Processes,
     pub(super) screen: &'a Screen,
-    pub(super) calls: ClientCalls,
+    pub(super) calls: SharedCalls,
     /// The time that a reader gets after each chapter. It is also the length of a step.
     pub(super) pause: Duration,
 }
@@ -85,7 +88,7 @@ impl Story<'_> {
         self.processes.finish_callers().await?;
 
         let chapters = chapters.map(|(claim, passed)| Chapter { claim, passed });
-        let totals = self.calls.all();
+        let totals = self.calls.snapshot();
         Ok(Report {
             passed: totals.lost == 0 && chapters.iter().all(|chapter| chapter.passed),
             chapters: chapters.into(),
@@ -149,18 +152,19 @@ impl Story<'_> {
         self.screen
             .headline("4. The leader of the registry is killed");
         let admin = self.admin()?;
-        let before = self.calls.all();
+        let before = self.calls.snapshot();
         let leader = admin.cluster_status().await?.leader_id;
         self.processes.kill_replica(leader).await?;
 
         let next = until("a new leader", async || {
             let next = admin.cluster_status().await?.leader_id;
-            Ok(Some(next).filter(|next| ![0, leader].contains(next)))
+            let has_new_leader = next != NO_LEADER && next != leader;
+            Ok(has_new_leader.then_some(next))
         })
         .await?;
         sleep(self.pause).await;
 
-        let after = self.calls.all();
+        let after = self.calls.snapshot();
         let calls = after.total() - before.total();
         let failed = after.failed() - before.failed();
         self.screen.say(&format!("Replica {next} leads instead of replica {leader}. Of {} calls since then, {failed} have failed.", format_count(calls)));
@@ -178,8 +182,8 @@ impl Story<'_> {
                 steps_basis_points: vec![WHOLE / 10, WHOLE / 4, WHOLE / 2],
                 step_time: Some(self.pause),
                 bake: Some(BAKE),
-                // All processes compete for the cores of one machine, and these signals compare
-                // latencies.
+                // All processes compete for the cores of one machine, so latencies vary by chance.
+                // These signals depend on latencies, and could roll back a good release.
                 ignore: ["latency", "open-calls", "service"]
                     .map(str::to_owned)
                     .into(),
@@ -189,18 +193,19 @@ impl Story<'_> {
         };
 
         let admin = self.admin()?;
-        let key = RolloutKey::Id(admin.start_rollout(&start, &options()).await?.rollout().id);
+        let started = admin.start_rollout(&start, &options()).await?;
+        let key = RolloutKey::Id(started.rollout().id);
 
-        let mut shown = None;
+        let mut shown_step = None;
         let rollout = until("the end of the rollout", async || {
             let rollout = admin.rollout(&key).await?.rollout().clone();
             if !has_ended(&rollout)
-                && shown != rollout.step
+                && shown_step != rollout.step
                 && let Some(share) = share(&rollout)
             {
                 self.screen
                     .say(&format!("{group} gets {share} of the calls."));
-                shown = rollout.step;
+                shown_step = rollout.step;
             }
             Ok(Some(rollout).filter(has_ended))
         })
@@ -221,10 +226,12 @@ impl Story<'_> {
 
     async fn until_calls_succeed(&self) -> Result<(), CliError> {
         until("the end of the failures", async || {
-            let before = self.calls.all();
+            let before = self.calls.snapshot();
             sleep(Duration::from_secs(1)).await;
-            let after = self.calls.all();
-            Ok((after.total() > before.total() && after.failed() == before.failed()).then_some(()))
+            let after = self.calls.snapshot();
+            let has_new_calls = after.total() > before.total();
+            let has_new_failures = after.failed() != before.failed();
+            Ok((has_new_calls && !has_new_failures).then_some(()))
         })
         .await
     }
@@ -265,6 +272,7 @@ fn options() -> ChangeOptions {
     }
 }
 
+/// Calls `poll` until it returns a value. After [`TIMEOUT`], fails with an error that names `what`.
 async fn until<T>(
     what: &str,
     mut poll: impl AsyncFnMut() -> Result<Option<T>, CliError>,

@@ -15,23 +15,28 @@ use trimtab_proto::{link, metrics_endpoint, pod_metadata};
 use trimtab_registry::destination::Level;
 use trimtab_registry::name::ID_BYTES_MAX;
 
-use super::{Link, RETRY_AFTER, Set, release};
+use super::{InstanceSet, Link, RETRY_AFTER, release};
 use crate::actor;
 
 /// The other registry counts as unreachable after this time.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// A registry that has lost its data knows no service until the instances have registered again.
+/// How long the imported instances are kept after the other registry stops knowing the service. A
+/// registry that has lost its data knows no service until the instances have registered again,
+/// although they still run.
 const ABSENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A local caller that hangs must not delay a teardown in the other region for long. Within this
-/// time, another copy of the link can still take over.
+/// The time limit of the wait for local callers to stop using removed instances. A local caller
+/// that hangs must not delay a teardown in the other region for long. Within this time, another
+/// copy of the link can still take over.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// With so many unconfirmed changes, the next import waits, because each of them has a stream.
+/// The maximum number of changes that wait for local callers. Each of them holds a stream open, so
+/// at this limit the link reads no further change.
 const UNCONFIRMED_MAX: usize = 32;
 
-/// This metadata is about the machines and the workloads of the other region.
+/// The metadata keys that are not imported, because they describe the machines and the workloads of
+/// the other region.
 const NOT_IMPORTED: [&str; 4] = [
     metrics_endpoint::KEY,
     pod_metadata::TEMPLATE_KEY,
@@ -39,7 +44,7 @@ const NOT_IMPORTED: [&str; 4] = [
     pod_metadata::BYPASS_KEY,
 ];
 
-/// Imports a service, and starts again after each error. It never returns.
+/// Imports a service, and starts again after each error. Never returns.
 pub(super) async fn follow(link: &Link, service: &str, here: &AdminClient, there: &AdminClient) {
     let there = there.clone().with_deadline(DEADLINE);
     loop {
@@ -77,14 +82,14 @@ async fn watch(
         };
 
         let set = match event {
-            Err(_still_absent) => Set::default(),
+            Err(_still_absent) => InstanceSet::default(),
             Ok(event) => match event? {
                 WatchEvent::View(view) => importable(&link.name, &view.view),
                 WatchEvent::Absent { .. } if link.has_instances_of(service) => {
                     is_absent = true;
                     continue;
                 }
-                WatchEvent::Absent { .. } => Set::default(),
+                WatchEvent::Absent { .. } => InstanceSet::default(),
                 WatchEvent::Staleness { possibly_stale } => {
                     link.set_problem(
                         service,
@@ -112,8 +117,8 @@ async fn wait_for_local_callers(
     removed: &[Instance],
     here: &AdminClient,
 ) {
-    // A change that removes no instance waits for no caller. Such are all the changes that a link
-    // in the opposite direction makes, so two links never wait for each other.
+    // A change that removes no instance waits for no caller. The changes that a link in the
+    // opposite direction makes are all of this kind, so two links never wait for each other.
     if removed.is_empty() {
         return;
     }
@@ -132,7 +137,7 @@ async fn wait_for_local_callers(
     }
 }
 
-/// Waits until no local caller uses the `removed` instances. It asks the local registry, because
+/// Waits until no local caller uses the `removed` instances. This asks the local registry, because
 /// another copy of the link may be the one that writes.
 async fn until_unused(
     link: &Link,
@@ -147,14 +152,12 @@ async fn until_unused(
             WatchEvent::Absent { .. } => return Ok(()),
             WatchEvent::Staleness { .. } => continue,
         };
+        // Local groups get the calls, so no caller uses an imported instance.
         if release::destination(&view).level < Level::Remote {
             return Ok(());
         }
-        if !view
-            .instances
-            .iter()
-            .any(|instance| removed.iter().any(|other| is_same(instance, other)))
-        {
+        let is_removed = |instance: &Instance| removed.iter().any(|other| is_same(instance, other));
+        if !view.instances.iter().any(is_removed) {
             break view.revision;
         }
     };
@@ -166,6 +169,7 @@ async fn until_unused(
             .iter()
             .filter(|caller| caller.profile.is_some_and(|profile| profile.is_link))
             .count();
+        // If only links have not confirmed, the wait is over, because a link sends no calls.
         if links > 0 && answer.confirmed as usize + links == answer.callers as usize {
             break;
         }
@@ -178,12 +182,14 @@ fn is_same(a: &Instance, b: &Instance) -> bool {
 }
 
 /// The ready instances of the release that the link imports, as instances of its own group.
-fn importable(link: &str, view: &View) -> Set {
+fn importable(link: &str, view: &View) -> InstanceSet {
     let ready = release::to_import(view)
         .into_iter()
         .flat_map(|group| release::ready(view, group));
     let imported = ready.map(|instance| {
-        // Both regions can have an instance with one id. An id can also be an address.
+        // Both regions can have an instance with the same id, so the id gets the name of the link
+        // as a prefix. An id can also be an address, whose colons and brackets are not valid in
+        // such a name.
         let id = instance.id.replace([':', '[', ']'], "-");
         let id: String = format!("{link}.{id}").chars().take(ID_BYTES_MAX).collect();
 
@@ -214,12 +220,12 @@ impl Link {
             .is_some_and(|set| !set.is_empty())
     }
 
-    /// Returns the instances of the last set that this one lacks.
-    fn set_instances(&self, service: &str, set: &Set) -> Vec<Instance> {
+    /// Replaces the instances to import for a service. Returns the instances that this removes.
+    fn set_instances(&self, service: &str, set: &InstanceSet) -> Vec<Instance> {
         self.set_problem(service, None);
         let mut before = None;
         self.wanted
-            .send_if_modified(|all| match all.get_mut(service) {
+            .send_if_modified(|services| match services.get_mut(service) {
                 Some(wanted) if wanted.instances.as_ref() != Some(set) => {
                     before = wanted.instances.replace(Arc::clone(set));
                     true
@@ -232,16 +238,16 @@ impl Link {
                 .flat_map(|new| &new.instance)
                 .any(|new| is_same(old, new))
         };
-        let before = before
+        let old_instances = before
             .iter()
             .flat_map(|set| set.iter())
             .flat_map(|old| &old.instance);
-        before.filter(|old| !stays(old)).cloned().collect()
+        old_instances.filter(|old| !stays(old)).cloned().collect()
     }
 
     fn set_problem(&self, service: &str, problem: Option<String>) {
         self.wanted
-            .send_if_modified(|all| match all.get_mut(service) {
+            .send_if_modified(|services| match services.get_mut(service) {
                 Some(wanted) if wanted.problem.is_some() != problem.is_some() => {
                     match &problem {
                         Some(problem) => warn!(

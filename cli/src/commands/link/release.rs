@@ -40,8 +40,9 @@ pub(super) fn destination(view: &View) -> Destination<(&str, u64)> {
     }))
 }
 
-/// Of the groups that get the other region's own calls, this is the oldest that has at least half
-/// the capacity of the largest. During a rollout that is the control, unless it has shrunk.
+/// Returns the group to import. The candidates are the groups that get the other region's own calls
+/// and have at least half the capacity of the largest such group. The oldest candidate is chosen.
+/// During a rollout that is the control, unless it has shrunk.
 ///
 /// No release that a rollout has never judged is imported, and nothing that the other region has
 /// imported itself.

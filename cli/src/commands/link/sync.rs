@@ -15,20 +15,22 @@ use trimtab_proto::v1::sync_request::Request;
 use trimtab_proto::v1::sync_response::Response;
 use trimtab_proto::v1::{ServiceInstances, SourceServices, SyncHeartbeat, SyncOpen};
 
-use super::{Link, Set, Wanted};
+use super::{InstanceSet, Link, Wanted};
 use crate::actor;
 use crate::args::GlobalArgs;
 use crate::error::CliError;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A replica that does not answer within this time is left.
+/// If a replica does not answer within this time, the link changes to another replica.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An operator can allow the link at any time, and the registry can lose its instances.
+/// How often all instances are written again, even if they have not changed. An operator can allow
+/// the link at any time, and the registry can lose its instances.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The registry accepts 512 bytes, and a character has at most 4.
+/// The maximum length of the problem in a heartbeat. The registry accepts 512 bytes, and a
+/// character has at most 4 bytes.
 const PROBLEM_CHARS_MAX: usize = 128;
 
 /// A stream to the leader, with one request in flight at a time.
@@ -36,7 +38,17 @@ struct Stream {
     sync: SyncStream,
 }
 
-/// Returns only if the registry refuses the certificate of a link that has never connected.
+/// The result of writing the instances of one service.
+#[derive(PartialEq)]
+struct WriteOutcome {
+    /// The number of instances that were sent.
+    instances: usize,
+    /// The reason for the first instance that the registry refused.
+    refusal: Option<String>,
+}
+
+/// Writes the wanted instances, and reconnects after each error. Returns only if the registry
+/// refuses the certificate of a link that has never connected.
 pub(super) async fn keep_writing(
     link: &Link,
     mut replicas: Replicas,
@@ -59,6 +71,7 @@ pub(super) async fn keep_writing(
             Err(error @ Error::PermissionDenied(_)) if !has_connected => return error.into(),
             Err(error) => {
                 // A connection keeps the certificate that it began with, which may have expired.
+                // New connections load the certificate files again.
                 replicas = global.replicas().unwrap_or(replicas);
                 error.to_string()
             }
@@ -75,8 +88,8 @@ pub(super) async fn keep_writing(
     }
 }
 
-fn log_import(service: &str, instances: usize, refusal: Option<&str>) {
-    match (instances, refusal) {
+fn log_import(service: &str, outcome: &WriteOutcome) {
+    match (outcome.instances, outcome.refusal.as_deref()) {
         (_, Some(reason)) => warn!(service, reason, "the local registry refuses instances"),
         (0, None) => warn!(
             service,
@@ -87,7 +100,8 @@ fn log_import(service: &str, instances: usize, refusal: Option<&str>) {
 }
 
 impl Stream {
-    /// Waits for the first response, because only that shows that the replica is the leader.
+    /// Opens a stream and waits for its first response, because only a response shows that the
+    /// replica is the leader.
     async fn open(channel: ReplicaChannel, link: &Link) -> Result<tonic::Response<Stream>, Status> {
         let open = SyncOpen {
             source: link.name.clone(),
@@ -105,8 +119,8 @@ impl Stream {
         let mut changes = link.wanted.subscribe();
         let mut repeat_at = Instant::now();
         // The last result of each service that was logged.
-        let mut logged = BTreeMap::<String, (usize, Option<String>)>::new();
-        let mut written = BTreeMap::<String, Set>::new();
+        let mut logged = BTreeMap::<String, WriteOutcome>::new();
+        let mut written = BTreeMap::<String, InstanceSet>::new();
 
         loop {
             let wanted = changes.borrow_and_update().clone();
@@ -116,42 +130,27 @@ impl Stream {
             let is_active = matches!(state, Response::State(state) if state.active);
 
             if is_active && is_current {
-                let repeats = Instant::now() >= repeat_at;
-                for (service, set) in wanted
-                    .iter()
-                    .filter_map(|(service, wanted)| Some((service, wanted.instances.as_ref()?)))
-                {
+                let is_repeat_due = Instant::now() >= repeat_at;
+                for (service, Wanted { instances, .. }) in &wanted {
+                    let Some(set) = instances else {
+                        continue;
+                    };
                     let is_written = written
                         .get(service)
                         .is_some_and(|last| Arc::ptr_eq(last, set));
-                    if is_written && !repeats {
+                    if is_written && !is_repeat_due {
                         continue;
                     }
 
-                    let request = ServiceInstances {
-                        service: service.clone(),
-                        instances: set.to_vec(),
-                        known: None,
-                    };
-                    let Response::Result(result) = self.ask(Request::Instances(request)).await?
-                    else {
-                        return Err(Status::internal("the response fits no request"));
-                    };
-
-                    let refusal = result
-                        .refused
-                        .into_iter()
-                        .next()
-                        .map(|refused| refused.reason);
-                    let outcome = (set.len(), refusal);
+                    let outcome = self.write_instances(service, set).await?;
                     if logged.get(service) != Some(&outcome) {
-                        log_import(service, outcome.0, outcome.1.as_deref());
+                        log_import(service, &outcome);
                         logged.insert(service.clone(), outcome);
                     }
                     written.insert(service.clone(), Arc::clone(set));
                 }
 
-                if repeats {
+                if is_repeat_due {
                     // This removes the services that the link has imported before its restart.
                     self.ask(Request::Services(SourceServices {
                         services: wanted.into_keys().collect(),
@@ -160,8 +159,30 @@ impl Stream {
                     repeat_at = Instant::now() + REPEAT_INTERVAL;
                 }
             }
+            // Wait for a change, or until the next heartbeat is due.
             let _ = timeout(HEARTBEAT_INTERVAL, changes.changed()).await;
         }
+    }
+
+    async fn write_instances(
+        &mut self,
+        service: &str,
+        set: &InstanceSet,
+    ) -> Result<WriteOutcome, Status> {
+        let request = ServiceInstances {
+            service: service.to_owned(),
+            instances: set.to_vec(),
+            known: None,
+        };
+        let Response::Result(result) = self.ask(Request::Instances(request)).await? else {
+            return Err(Status::internal("the response fits no request"));
+        };
+
+        let first_refused = result.refused.into_iter().next();
+        Ok(WriteOutcome {
+            instances: set.len(),
+            refusal: first_refused.map(|refused| refused.reason),
+        })
     }
 
     async fn ask(&mut self, request: Request) -> Result<Response, Status> {
@@ -170,7 +191,7 @@ impl Stream {
         let answer = async {
             loop {
                 match self.sync.next().await? {
-                    // A link restores no routes.
+                    // A link restores no routes, so it has no use for `Known` and waits on.
                     Some(Response::Known(_)) | None => {}
                     Some(response) => return Ok(response),
                 }

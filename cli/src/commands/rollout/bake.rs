@@ -84,7 +84,7 @@ pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliErr
 
     if started.dry_run {
         output.result(&started, |_| {
-            screen::change_text(bake, true, context.uses_tls)
+            screen::change_text(bake, started.dry_run, context.uses_tls)
                 + &screen::analysis::rules(&started.signals)
         })?;
         output.note(change::DRY_RUN);
@@ -94,5 +94,7 @@ pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliErr
     if started.joined {
         output.note(&format!("joined bake {}", bake.id));
     }
-    wait::for_started(context, bake, None).await
+    // A bake has no steps, so there is no `--check` command to run.
+    let check_runner = None;
+    wait::for_started(context, bake, check_runner).await
 }

@@ -68,9 +68,8 @@ impl CheckRunner {
         self.run.is_some()
     }
 
-    /// Starts, stops or reports a check, as the newest state of the rollout requires. It does not
-    /// wait for the command. Returns true if it has sent a result, so that `rollout` is out of
-    /// date.
+    /// Starts, stops or reports a check, as the newest state of the rollout requires. Does not wait
+    /// for the command. Returns true if a result was sent, so that `rollout` is out of date.
     pub(super) async fn advance(
         &mut self,
         admin: &AdminClient,
@@ -94,12 +93,14 @@ impl CheckRunner {
             run.ended = Some((&mut run.task).await.map_err(std::io::Error::from)?);
         }
 
-        // A failed check counts even if a person has continued the rollout since.
+        // Normally a result is reported only while the rollout waits for it. But a failure is
+        // reported even if a person has continued the rollout since, so that the release is still
+        // rolled back.
         let is_awaited = awaited == Some(run.step);
-        let counts = |ended: &&Ended| {
+        let must_report = |ended: &&Ended| {
             is_awaited || (matches!(ended.outcome, Outcome::Failed(_)) && !has_ended(rollout))
         };
-        let Some(ended) = run.ended.as_ref().filter(counts) else {
+        let Some(ended) = run.ended.as_ref().filter(must_report) else {
             if !is_awaited {
                 self.run = None;
             }
@@ -196,8 +197,9 @@ impl Run {
             Err(error) => error,
         };
 
-        let now = admin.rollout(&RolloutKey::Id(rollout.id)).await;
-        if now.is_ok_and(|now| has_ended(now.rollout())) {
+        // If the rollout has ended in the meantime, the refusal no longer matters.
+        let current = admin.rollout(&RolloutKey::Id(rollout.id)).await;
+        if current.is_ok_and(|answer| has_ended(answer.rollout())) {
             return Ok(true);
         }
         let hint = format!("{}, but the rollout is unchanged", options.reason);

@@ -24,15 +24,15 @@ pub(super) async fn wait_for_callers(
     wait::for_acks(context, &services, rollout.route_revision, since, check).await
 }
 
-/// Checks that no other change has undone the last move of the rollout. Its own later steps do not
-/// undo it.
+/// Checks that no other change has undone the last move of the rollout. A later step of the same
+/// rollout does not count as undoing the move.
 pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     if has_ended(rollout) {
         return replaced::check_routes(context, &services(rollout), rollout.route_revision).await;
     }
 
     let admin = context.admin.clone().with_deadline(replaced::ASK_WITHIN);
-    // If no replica answers, it is not known whether the step was undone.
+    // If no replica answers, nothing shows that the step was undone, so the check passes.
     let Ok(now) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
         return Ok(());
     };

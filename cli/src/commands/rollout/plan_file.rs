@@ -68,7 +68,8 @@ fn parse(text: &str) -> Result<Plan, String> {
     match Flags::try_parse_from(flags) {
         Ok(flags) => Ok(flags.plan.plan()),
         Err(error) => {
-            // The later lines are about the command line.
+            // Only the first line of clap's error is kept. The later lines give advice about the
+            // command line, which does not fit a file.
             let text = error.to_string();
             let first = text.lines().next().unwrap_or_default();
             Err(first.trim_start_matches("error: ").to_owned())

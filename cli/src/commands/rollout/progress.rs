@@ -22,12 +22,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Progress {
     output: Output,
     uses_tls: bool,
-    /// `None` without a terminal.
+    /// The screen that is redrawn in place. `None` without a terminal, and with JSON output.
     live: Option<Live>,
     started: Instant,
     last_line: Instant,
     last: Option<Rollout>,
-    /// The cause, while the registry does not answer.
+    /// Why the registry does not answer. `None` while it does.
     outage: Option<String>,
 }
 
@@ -56,7 +56,8 @@ impl Progress {
         self.outage.as_deref()
     }
 
-    /// Shows a state. While a check runs, it has the terminal for its own output.
+    /// Shows a state. While a check runs, the screen is not drawn, because the check prints its own
+    /// output to the terminal.
     pub(super) fn show(&mut self, rollout: Rollout, check_runs: bool) -> Result<(), CliError> {
         let was_away = self.outage.take().is_some();
         let has_changed = self

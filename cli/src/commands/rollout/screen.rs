@@ -15,7 +15,8 @@ use self::analysis::Detail;
 
 pub(super) mod analysis;
 
-/// The maximum number of lines of a check that are shown. The JSON has all that the rollout keeps.
+/// The maximum number of lines of a check that are shown. The JSON output has all lines that the
+/// rollout keeps.
 const OUTPUT_LINES_MAX: usize = 10;
 
 /// Shows a rollout with the signals that decide. `uses_tls` says whether this command connects
@@ -47,8 +48,8 @@ pub(super) fn with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> 
     text + &safety(rollout) + &warnings(rollout) + &next_commands(rollout)
 }
 
-/// Shows the result of a change. After a dry run, the rollout is not in this state, so there are no
-/// next commands.
+/// Shows the result of a change. After a dry run, the rollout is not really in the state that is
+/// shown, so no next commands are suggested.
 pub(super) fn change_text(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> String {
     if dry_run {
         wrapped("would be:", NOTICE, &sentence(rollout)) + &steps(rollout) + &warnings(rollout)
@@ -118,8 +119,9 @@ fn safety(rollout: &Rollout) -> String {
         return String::new();
     }
 
-    // The evidence comes from the counts of failures. It is left out if a signal is worse, because
-    // it would contradict a signal that compares means.
+    // The evidence comes only from the counts of failures, so it can be low while a signal that
+    // compares means is worse. The two would seem to contradict each other, so the evidence is left
+    // out if any signal is worse.
     let has_worse_signal = rollout
         .targets
         .iter()
@@ -136,8 +138,8 @@ fn safety(rollout: &Rollout) -> String {
 fn rollback_line(rollout: &Rollout) -> String {
     let too_small = controls(rollout, |target| !target.can_roll_back);
     if !too_small.is_empty() {
-        let unable = format!("{too_small} cannot take all calls: too few instances are ready");
-        return wrapped("rollback:", NOTICE, &unable);
+        let message = format!("{too_small} cannot take all calls: too few instances are ready");
+        return wrapped("rollback:", NOTICE, &message);
     }
 
     let is_control_worse = rollout
@@ -153,8 +155,8 @@ fn rollback_line(rollout: &Rollout) -> String {
         );
     }
 
-    let able = format!("{} can take all calls", controls(rollout, |_| true));
-    wrapped("rollback:", PLAIN, &able)
+    let message = format!("{} can take all calls", controls(rollout, |_| true));
+    wrapped("rollback:", PLAIN, &message)
 }
 
 fn evidence(rollout: &Rollout) -> String {
@@ -174,9 +176,13 @@ fn evidence(rollout: &Rollout) -> String {
 
 /// Names the controls of the selected targets: "v41", or "v16 of cart, v41 of catalog".
 fn controls(rollout: &Rollout, select: impl Fn(&&RolloutTarget) -> bool) -> String {
-    let name = |target: &RolloutTarget| match (target.controls.join(" + "), rollout.targets.len()) {
-        (controls, 1) => controls,
-        (controls, _) => format!("{controls} of {}", target.service),
+    let name = |target: &RolloutTarget| {
+        let controls = target.controls.join(" + ");
+        if rollout.targets.len() == 1 {
+            controls
+        } else {
+            format!("{controls} of {}", target.service)
+        }
     };
     let names: Vec<String> = rollout.targets.iter().filter(select).map(name).collect();
     names.join(", ")

@@ -127,7 +127,8 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
         ));
     }
 
-    // A repeated request gets the rollout as it is now.
+    // A repeated request gets the current state of the rollout, which may have been rolled back
+    // since the first request.
     confirmation::check_not_undone(rollout)
 }
 

@@ -48,7 +48,8 @@ pub(super) async fn set_state(
     action: RolloutAction,
     context: &Context,
 ) -> Result<(), CliError> {
-    send(args, action, false, context).await?;
+    let force = false;
+    send(args, action, force, context).await?;
     Ok(())
 }
 
@@ -102,7 +103,8 @@ async fn send(
     if steered.dry_run {
         output.note(change::DRY_RUN);
     } else if action != RolloutAction::Abort {
-        // A repeated request gets the rollout as it is now.
+        // A repeated request gets the current state of the rollout, which may have been rolled back
+        // since the first request.
         confirmation::check_not_undone(steered.rollout())?;
     }
     Ok(steered)

@@ -79,7 +79,8 @@ pub(super) async fn for_started(
     rollout: &Rollout,
     check: Option<CheckRunner>,
 ) -> Result<(), CliError> {
-    // Without a terminal, the screen of the rollout appears only at its end.
+    // Without a terminal, the screen with the warnings appears only when the rollout has ended.
+    // That is too late to act on them, so they are printed now.
     if !context.output.is_attended() {
         for warning in &rollout.warnings {
             context.output.warn(warning);
@@ -88,7 +89,8 @@ pub(super) async fn for_started(
 
     let ended = for_answer(context, RolloutKey::Id(rollout.id), None, check).await;
     match ended {
-        // A bake is never held. Its wait was ended, so there is no verdict.
+        // A bake is never held, so `Held` can only mean that the wait was ended early. For a bake,
+        // that is reported as no verdict.
         Err(error) if is_bake(rollout) && error.exit() == ExitCode::Held => {
             Err(CliError::new(ExitCode::Inconclusive, error.message()))
         }
@@ -109,7 +111,8 @@ async fn for_answer(
     let interrupted = asked_to_stop()?;
 
     let ended = tokio::select! {
-        // A signal that also ends the check must not abort the rollout.
+        // A signal such as Ctrl-C also ends the command of `--check`. The signal is polled first,
+        // because otherwise the check would count as failed and abort the rollout.
         biased;
         () = interrupted => Err("interrupted".to_owned()),
         followed = follow(&admin, key, group, check, &mut progress) => Ok(followed),
@@ -142,14 +145,14 @@ async fn follow(
 ) -> Result<Rollout, CliError> {
     loop {
         match admin.rollout(&key).await {
-            // An old state must not become the answer.
+            // A replica without a leader may have an old state, which must not become the result.
             Ok(answer) if answer.possibly_stale => progress.show_outage(NO_LEADER)?,
             Ok(answer) => {
                 let rollout = answer.rollout.unwrap_or_default();
                 if let RolloutKey::Service(service) = &key {
                     check_release(&rollout, service, group)?;
                 }
-                // A newer rollout of the service must not give the answer for this one.
+                // From now on, ask by id. A request by service could return a newer rollout.
                 key = RolloutKey::Id(rollout.id);
 
                 let is_outdated = match &mut check {
@@ -173,7 +176,8 @@ async fn follow(
 /// Checks that the newest rollout of a service is the one that is meant.
 fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Result<(), CliError> {
     let hint = format!("to list the rollouts: trimtab rollout status {service} --list");
-    // The verdict of a bake would not say that a release has shipped.
+    // A bake is refused: if it passed, the exit code 0 would wrongly say that the release has
+    // shipped.
     if is_bake(rollout) {
         let message = format!("service {service} has had a bake since its last rollout");
         return Err(CliError::new(ExitCode::Refused, message).hint(hint));
@@ -195,6 +199,8 @@ fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Resul
     Err(CliError::new(ExitCode::Refused, message).hint(hint))
 }
 
+/// Whether the wait is over: the rollout has ended or needs a person. A pause for a check does not
+/// end the wait.
 fn is_answer(rollout: &Rollout) -> bool {
     match rollout.state() {
         RolloutState::Held => true,
@@ -205,13 +211,14 @@ fn is_answer(rollout: &Rollout) -> bool {
 
 /// Prints the answer, and waits for the callers if the rollout has ended by its own move.
 async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
-    let printed = print(context, rollout);
+    let print_result = print(context, rollout);
     let context = context.for_next_change();
     let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
 
-    // A closed stdout has the exit code 0, so it must not replace any answer.
+    // The error of a closed stdout has the exit code 0. So `print_result` is returned only if the
+    // rollout has succeeded, or a failed rollout would look like a success.
     let (exit, answer) = match rollout.state() {
-        RolloutState::Done => return confirm().await.and(printed),
+        RolloutState::Done => return confirm().await.and(print_result),
         RolloutState::RolledBack => {
             if let Err(unconfirmed) = confirm().await {
                 context.output.warn(unconfirmed.message());
@@ -220,7 +227,7 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
         }
         RolloutState::TakenOver if is_bake(rollout) => (ExitCode::Replaced, "no verdict"),
         RolloutState::TakenOver => (ExitCode::RolledBack, "not shipped"),
-        RolloutState::Passed => return printed,
+        RolloutState::Passed => return print_result,
         RolloutState::Failed => (ExitCode::Worse, "worse"),
         RolloutState::Inconclusive if rollout.cause() == RolloutCause::ControlWorse => (
             ExitCode::ControlWorse,
@@ -242,7 +249,7 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliE
         return Err(CliError::new(ExitCode::Held, message));
     };
 
-    // As in `conclude`, the answer counts more than a closed stdout.
+    // An error is ignored, because a closed stdout would end the command with the exit code 0.
     let _ = print(context, rollout);
     let message = match outage {
         None => format!(

@@ -29,7 +29,7 @@ struct Socket<'a> {
     port: u16,
     peer: SocketAddr,
     state: &'a str,
-    /// The id of the user that has opened it.
+    /// The id of the user that has opened the socket.
     owner: Option<u32>,
 }
 
@@ -42,7 +42,8 @@ pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
     let ips: Vec<IpAddr> = found.map(|address| address.ip()).collect();
 
     let mut open = count_in(&read_tables().await?, &ips, port);
-    // Zero stops the program, so one omitted line must not be enough for it.
+    // A count of zero stops the program, and the kernel may have omitted the line of an open
+    // connection. So zero is confirmed by a second reading.
     if open == Some(0) {
         open = count_in(&read_tables().await?, &ips, port);
     }
@@ -52,18 +53,19 @@ pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
 /// Returns the id of the user that has opened the connection from `client` to `server`. `None` if
 /// there is no such connection.
 pub(crate) async fn owner(client: SocketAddr, server: SocketAddr) -> Option<u32> {
-    owner_in(&read_tables().await.ok()?, client, server)
+    let tables = read_tables().await.ok()?;
+    owner_in(&tables, client, server)
 }
 
 /// Both addresses must match, because connections to different servers can share a local port.
 fn owner_in(tables: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let mut sockets = tables.lines().filter_map(Socket::parse);
-    let found = sockets.find(|socket| {
+    let connection = sockets.find(|socket| {
         socket.state == ESTABLISHED
             && socket.peer == server
             && SocketAddr::new(socket.ip, socket.port) == client
     });
-    found?.owner
+    connection?.owner
 }
 
 async fn read_tables() -> Result<String, String> {
@@ -74,7 +76,8 @@ async fn read_tables() -> Result<String, String> {
     Ok(ipv4 + &read_to_string(IPV6_TABLE).await.unwrap_or_default())
 }
 
-/// Returns `None` if the tables have no socket with this port.
+/// Counts the open connections to `port`. Returns `None` if the port has neither an open connection
+/// nor a listener.
 fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
     let mut sockets: Vec<Socket<'_>> = tables
         .lines()
@@ -82,8 +85,9 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
         .filter(|socket| socket.port == port)
         .collect();
 
-    // Other programs can have the same port at other IP addresses. But with NAT, no socket has the
-    // program's address.
+    // Other programs can have the same port at other IP addresses, so only the sockets at the
+    // program's address should count. But with NAT or a wildcard listener, no socket listens at
+    // that address, and then all sockets with the port count.
     let has_program_ip = |socket: &Socket<'_>| ips.contains(&socket.ip);
     let listens = |socket: &Socket<'_>| socket.state == LISTEN;
     if sockets

@@ -80,7 +80,8 @@ impl Ending {
     pub(crate) fn conclude(self) -> Result<process::ExitCode, CliError> {
         match self {
             Self::Child(exit) => Ok(process::ExitCode::from(exit.code())),
-            // After any other code, a process manager would start the old release again.
+            // The exit code of the program is replaced by 0. After any other code, a process
+            // manager would start the release again that was just torn down.
             Self::Retired => Ok(process::ExitCode::SUCCESS),
             Self::NotReady(reason) => Err(CliError::new(ExitCode::NotReadyInTime, reason)),
             Self::NotStarted(reason) => Err(CliError::new(ExitCode::NotExecutable, reason)),

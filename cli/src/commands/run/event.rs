@@ -29,7 +29,8 @@ pub(crate) enum Input {
     NotStarted(String),
     /// A check ended.
     Checked(Result<(), String>),
-    /// A check verified the certificate of the program. Has its end, if it is due for renewal.
+    /// A check verified the certificate of the program. The value is the end of the certificate, if
+    /// it is due for renewal.
     Served(Option<SystemTime>),
     /// The number of open connections to the program, or the reason why it is not known.
     Counted(Result<usize, String>),
@@ -56,12 +57,12 @@ pub(crate) enum RegistryEvent {
     Rejected(Rejection),
     /// The group is being torn down.
     Retired,
-    /// The registry stopped answering keepalives. Has the last error.
+    /// The registry stopped answering keepalives. The value is the last error.
     Away(String),
     /// The registry answers again.
     Back,
-    /// The drain ended. Has the names of the callers that have not acked, or the reason why they
-    /// are not known.
+    /// The drain ended. The value lists the names of the callers that have not acked, or says why
+    /// they are not known.
     Drained(Result<Vec<String>, String>),
     /// The instance is deregistered, or the reason why that is not known.
     Left(Result<(), String>),
@@ -73,7 +74,7 @@ pub(crate) enum DesiredStatus {
     Absent,
     /// Absent, because the program has ended by itself.
     Exited(ChildExit),
-    /// STARTING, with the reason. It is empty in the first seconds.
+    /// STARTING, with the reason. The reason is empty in the first seconds.
     Unready(String),
     Ready,
     Draining,

@@ -32,7 +32,8 @@ const NOT_FORWARDED: [Signal; 15] = [
     Signal::TERM,
     Signal::INT,
     Signal::CHILD,
-    // Ctrl-Z must stop the supervisor. If it stopped only the program, that would stay registered.
+    // Ctrl-Z must stop the supervisor. If it stopped only the program, the supervisor would keep a
+    // stopped program registered.
     Signal::TSTP,
     // No process can handle these.
     Signal::KILL,
@@ -59,8 +60,8 @@ const SIGNALS_QUEUED_MAX: usize = 64;
 /// The maximum number of registry events that wait. If there are more, the registration task waits.
 const EVENTS_QUEUED_MAX: usize = 8;
 
-/// How often to look for the end of a process group. Its last process may not be a child of the
-/// supervisor.
+/// How often to look for the end of a process group. The last process of the group may not be a
+/// child of the supervisor, and then no SIGCHLD announces its end.
 const GROUP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The data that is needed to supervise a program.
@@ -92,8 +93,9 @@ struct Executor {
     began: Instant,
     process: Option<Process>,
     /// The check or count in progress. There is at most one at a time.
-    checking: Option<AbortOnDropHandle<()>>,
-    checked: mpsc::Sender<Input>,
+    check_task: Option<AbortOnDropHandle<()>>,
+    /// Carries the results of checks and counts to the main loop.
+    results_tx: mpsc::Sender<Input>,
     status: watch::Sender<DesiredStatus>,
     ending: Option<Ending>,
 }
@@ -111,7 +113,7 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
     let mut forwarded = listen()?;
 
     let (event_sender, mut events) = mpsc::channel(EVENTS_QUEUED_MAX);
-    let (checked, mut results) = mpsc::channel(1);
+    let (results_tx, mut results_rx) = mpsc::channel(1);
     let (status, desired) = watch::channel(DesiredStatus::Absent);
 
     let port = Port::probe(&plan.address.to_string(), plan.check_timeout).await;
@@ -146,8 +148,8 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
         supervisor: Supervisor::new(rules),
         began: Instant::now(),
         process: None,
-        checking: None,
-        checked,
+        check_task: None,
+        results_tx,
         status,
         ending: None,
     };
@@ -169,7 +171,7 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
                 Input::Tick
             }
             Some(event) = events.recv() => Input::Registry(event),
-            Some(result) = results.recv() => result,
+            Some(result) = results_rx.recv() => result,
             () = executor.next_wake() => Input::Tick,
         };
     }
@@ -178,13 +180,13 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
 /// Listens for all signals that are forwarded.
 fn listen() -> io::Result<mpsc::Receiver<Signal>> {
     let (sender, receiver) = mpsc::channel(SIGNALS_QUEUED_MAX);
-    let all = (1..=SIGNAL_NUMBER_MAX).filter_map(Signal::from_raw);
-    for passed in all.filter(|signal| !NOT_FORWARDED.contains(signal)) {
-        let mut signals: Signals = signal(SignalKind::from_raw(passed.as_raw()))?;
+    let all_signals = (1..=SIGNAL_NUMBER_MAX).filter_map(Signal::from_raw);
+    for forwarded in all_signals.filter(|signal| !NOT_FORWARDED.contains(signal)) {
+        let mut signals: Signals = signal(SignalKind::from_raw(forwarded.as_raw()))?;
         let sender = sender.clone();
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
-                if sender.send(passed).await.is_err() {
+                if sender.send(forwarded).await.is_err() {
                     return;
                 }
             }
@@ -222,6 +224,8 @@ impl Executor {
         self.ending.take()
     }
 
+    /// Executes one effect. Returns an input for the supervisor if the effect has an immediate
+    /// result.
     fn carry_out(&mut self, effect: Effect) -> Option<Input> {
         match effect {
             Effect::Start => return Some(self.start()),
@@ -249,26 +253,26 @@ impl Executor {
     fn check(&mut self) {
         let checks = Arc::clone(&self.checks);
         let within = self.check_timeout;
-        let checked = self.checked.clone();
-        let asking = tokio::spawn(async move {
-            let result = run_checks(&checks, within, &checked).await;
-            let _ = checked.send(Input::Checked(result)).await;
+        let results_tx = self.results_tx.clone();
+        let task = tokio::spawn(async move {
+            let result = run_checks(&checks, within, &results_tx).await;
+            let _ = results_tx.send(Input::Checked(result)).await;
         });
-        self.checking = Some(AbortOnDropHandle::new(asking));
+        self.check_task = Some(AbortOnDropHandle::new(task));
     }
 
-    /// Counts the open connections after a delay. This ends the check in progress, whose connection
-    /// would be counted.
+    /// Counts the open connections after a delay. The new task replaces and aborts a check in
+    /// progress, because the connection of that check would be counted as a call.
     fn count(&mut self, after: Duration) {
         let address = self.address.to_string();
         let port = self.address.port();
-        let counted = self.checked.clone();
-        let counting = tokio::spawn(async move {
+        let results_tx = self.results_tx.clone();
+        let task = tokio::spawn(async move {
             sleep(after).await;
             let result = connections::count(&address, port).await;
-            let _ = counted.send(Input::Counted(result)).await;
+            let _ = results_tx.send(Input::Counted(result)).await;
         });
-        self.checking = Some(AbortOnDropHandle::new(counting));
+        self.check_task = Some(AbortOnDropHandle::new(task));
     }
 
     fn forward(&self, signal: Signal) {

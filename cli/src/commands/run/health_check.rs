@@ -31,8 +31,8 @@ const FORMS: &str = "write http://HOST:PORT/PATH, https://HOST:PORT/PATH, /PATH,
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 
-/// A port proxy, such as that of Docker, accepts each connection. It closes it within this time if
-/// no program listens behind it.
+/// A port proxy, such as that of Docker, accepts each connection. If no program listens behind the
+/// proxy, the proxy closes the connection within this time.
 const PROXY_CLOSES_WITHIN: Duration = Duration::from_millis(250);
 
 /// The state of a port before the program starts.
@@ -90,10 +90,10 @@ impl Port {
 
 /// Whether the server sends data or waits for a request, and does not close the connection at once.
 async fn stays_open(stream: &mut (impl AsyncRead + Unpin)) -> bool {
-    !matches!(
-        timeout(PROXY_CLOSES_WITHIN, stream.read_u8()).await,
-        Ok(Err(_))
-    )
+    match timeout(PROXY_CLOSES_WITHIN, stream.read_u8()).await {
+        Ok(first_byte) => first_byte.is_ok(),
+        Err(_still_waiting) => true,
+    }
 }
 
 impl Check {
@@ -169,8 +169,8 @@ impl Check {
         })
     }
 
-    /// Returns a check of the certificate at `registered`, if the instance serves TLS and this
-    /// check does not use it.
+    /// Returns a check of the certificate at `registered`, if the instance serves TLS but this
+    /// check connects without TLS.
     pub(crate) fn handshake(&self, registered: &str) -> Option<Self> {
         (self.credentials.is_some() && !self.uses_tls).then(|| Self {
             protocol: Protocol::Tcp,
@@ -204,7 +204,8 @@ impl Check {
             Protocol::Tcp if self.is_proxied && !stays_open(&mut stream).await => {
                 return Err("the proxy at this port has closed the connection".to_owned());
             }
-            // Servers log an error if a TLS connection ends without this.
+            // Servers log an error if a TLS connection ends without a shutdown. The check has
+            // already passed, so the result of the shutdown is ignored.
             Protocol::Tcp => drop(stream.shutdown().await),
             Protocol::Http { path } => ask_http(stream, is_http2, &self.address, path).await?,
             Protocol::Grpc { service } => ask_grpc(stream, &self.address, service).await?,
@@ -282,7 +283,8 @@ async fn send(
     Ok(response.status())
 }
 
-/// Polls `connection` until the response arrives. The connection may end at the same time.
+/// Polls `connection` until the response arrives. The end of the connection is ignored, because it
+/// can coincide with the response and must not win the race against it.
 async fn drive<T>(connection: impl Future, response: impl Future<Output = T>) -> T {
     let connection = async {
         connection.await;
@@ -297,6 +299,8 @@ async fn drive<T>(connection: impl Future, response: impl Future<Output = T>) ->
 async fn ask_grpc(stream: ClientStream, address: &str, service: &str) -> Result<(), String> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+    // The connector hands tonic the connection that is already open. It can do so only once, so a
+    // reconnect fails.
     let mut stream = Some(TokioIo::new(stream));
     let closed = || io::Error::other("the program closed the connection");
     let connector = service_fn(move |_: Uri| ready(stream.take().ok_or_else(closed)));

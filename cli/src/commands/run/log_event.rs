@@ -12,13 +12,13 @@ const NAMED_MAX: usize = 5;
 /// The reason why a program must end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// SIGTERM or SIGINT.
+    /// The supervisor received SIGTERM or SIGINT.
     Asked,
-    /// Its group is being torn down.
+    /// The group of the instance is being torn down.
     Retired,
-    /// Its check did not pass in time.
+    /// The check of the program did not pass in time.
     NotReady,
-    /// The registry rejected it.
+    /// The registry rejected the instance.
     Rejected,
 }
 

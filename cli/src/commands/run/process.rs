@@ -30,7 +30,7 @@ pub(crate) struct Program {
 #[derive(Debug)]
 pub(crate) struct Process {
     id: Pid,
-    /// Set when the program itself has ended.
+    /// How the program itself has ended. `None` while it runs.
     exit: Option<ChildExit>,
     /// Whether the group has the stop signal, and its time to end is not over.
     is_stopping: bool,
@@ -42,7 +42,8 @@ impl Program {
     /// Finds the program in the same way as a shell.
     ///
     /// # Errors
-    /// There is no such program, or it may not be executed. The exit codes are those of a shell.
+    /// There is no such program, or it may not be executed. The exit codes are the same as in a
+    /// shell.
     pub(crate) fn find(
         command: &[OsString],
         environment: Vec<(&'static str, String)>,
@@ -66,9 +67,11 @@ impl Program {
     /// drains the instance first.
     ///
     /// # Errors
-    /// The system cannot start it.
+    /// The system cannot start the program.
     pub(crate) fn start(&self) -> io::Result<Process> {
-        // Process 1 of a container may not reap orphans. They would stay in the process group.
+        // Process 1 of a container may not reap orphans. Dead orphans would then stay in the
+        // process group, and the group would never seem to end. So this process adopts and reaps
+        // them.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 
@@ -138,8 +141,8 @@ impl Process {
         self.id.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// Sends a signal to the program itself. Its workers may die of a signal that tells it to
-    /// reload.
+    /// Sends a signal only to the program, and not to its process group. A signal that tells the
+    /// program to reload could kill its workers.
     pub(crate) fn signal(&self, signal: Signal) {
         if self.exit.is_none() {
             // Fails only if the program has already ended.
@@ -168,8 +171,8 @@ impl Process {
     /// Reaps every process that has ended: the program, and orphans. Returns how the program ended,
     /// if it has ended.
     ///
-    /// After the stop signal, all processes of the group must have ended. Otherwise they are killed
-    /// with the end of the program.
+    /// After the stop signal, the exit is returned only when all processes of the group have ended.
+    /// If the program ends without a stop signal, the rest of its group is killed at once.
     pub(crate) fn reap(&mut self) -> Option<ChildExit> {
         while let Ok(Some((id, status))) = wait(WaitOptions::NOHANG) {
             if id == self.id {

@@ -1,6 +1,5 @@
 //! Registers, drains and deregisters the instance, until it has the desired status.
 
-use std::mem;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -13,12 +12,12 @@ use crate::commands::run::event::{DesiredStatus, RegistryEvent};
 /// The time limit of one attempt to register.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bounds of the wait between attempts. It doubles after each failed attempt.
+/// Bounds of the wait between attempts. The wait doubles after each failed attempt.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How long an attempt to register may continue after the desired status has changed. Its result is
-/// needed to undo it.
+/// How long an attempt to register may continue after the desired status has changed. If the
+/// attempt succeeds, the task needs its registration in order to drain or deregister the instance.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The task that manages the registration of one instance.
@@ -34,9 +33,10 @@ pub(crate) struct RegistrationTask {
 /// The current registration.
 struct Registered {
     registration: Registration,
-    /// `None`: a change failed, so the registry may have either one.
+    /// The readiness that the registry has. `None` after a failed change, because the registry may
+    /// then have either the old or the new readiness.
     readiness: Option<Readiness>,
-    /// The reason that was sent with it.
+    /// Why the instance is not ready, as last sent to the registry. Empty if no reason was sent.
     reason: String,
     /// Whether [`RegistryEvent::Registered`] was sent.
     was_ready: bool,
@@ -114,7 +114,8 @@ impl RegistrationTask {
     /// Waits for another desired status, an event, or the next attempt. Returns false if the task
     /// must end.
     async fn wait(&mut self, is_done: bool) -> bool {
-        // The pause is random, because many programs may wait for the same registry.
+        // Many programs may wait for the same registry. A random pause keeps them from all retrying
+        // at the same moment.
         let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));
         self.pause = if is_done {
             PAUSE_FIRST
@@ -151,7 +152,8 @@ impl RegistrationTask {
         let started = tokio::select! {
             started = &mut start => Some(started),
             _ = self.desired.changed() => {
-                // The new status is applied next.
+                // `changed` has marked the new status as seen. Mark it as new again, so that `wait`
+                // returns at once and the status is applied.
                 self.desired.mark_changed();
                 timeout(SETTLE_TIMEOUT, start).await.ok()
             }
@@ -170,6 +172,7 @@ impl RegistrationTask {
                 self.send(event).await;
             }
             Some(Err(error)) => return self.not_registered(error).await,
+            // The attempt was abandoned for a new desired status, so it is not repeated.
             None => {}
         }
         true
@@ -196,6 +199,7 @@ impl RegistrationTask {
         if self.registered.is_none() && !self.register(readiness).await {
             return false;
         }
+        // The registration was rejected or abandoned, so there is no readiness to send.
         let Some(registered) = &mut self.registered else {
             return true;
         };
@@ -204,17 +208,18 @@ impl RegistrationTask {
         }
 
         registered.readiness = None;
-        let sent = if readiness == Readiness::Ready {
+        let result = if readiness == Readiness::Ready {
             registered.registration.set_readiness(readiness).await
         } else {
             registered.registration.set_not_ready(&reason).await
         };
 
-        match sent {
+        match result {
             Ok(()) => {
                 registered.reason = reason;
                 registered.readiness = Some(readiness);
-                if readiness == Readiness::Ready && !mem::replace(&mut registered.was_ready, true) {
+                if readiness == Readiness::Ready && !registered.was_ready {
+                    registered.was_ready = true;
                     self.send(RegistryEvent::Registered).await;
                 }
                 true
@@ -235,7 +240,7 @@ impl RegistrationTask {
         let drained = tokio::select! {
             drained = registered.registration.stop_traffic(self.drain_within) => drained,
             _ = self.desired.changed() => {
-                // The new status is applied next.
+                // As in `register`, the new status must stay visible to `wait`.
                 self.desired.mark_changed();
                 return;
             }
@@ -267,7 +272,7 @@ impl RegistrationTask {
     }
 
     async fn send(&self, event: RegistryEvent) {
-        // The receiver is dropped only at the end.
+        // This fails only if the supervisor has ended, and then no one needs the event.
         let _ = self.events.send(event).await;
     }
 }

@@ -25,10 +25,13 @@ const STARTING_INTERVAL: Duration = Duration::from_millis(250);
 /// If no check has passed after this time, the error is logged.
 const PENDING_AFTER: Duration = Duration::from_secs(5);
 
-/// Each new reason is a write to the registry, and a check can alternate between two failures.
+/// The minimum time between two reports of why the instance is not ready. Each new reason is a
+/// write to the registry, and a check that alternates between two failures would otherwise cause a
+/// write each time.
 const REASON_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The time limit of the deregistration. If it takes longer, the lease expires by itself.
+/// The time limit of the deregistration. If the deregistration takes longer, the lease expires by
+/// itself.
 pub(crate) const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Added to the time limit of a drain. The answer with the callers that have not acked arrives only
@@ -46,11 +49,11 @@ enum State {
     },
     /// The check has passed.
     Serving,
-    /// Callers must send it no new calls.
+    /// The instance is DRAINING, and the supervisor waits for the callers to ack that.
     Draining {
         until: Moment,
     },
-    /// The calls in flight must end.
+    /// The supervisor waits for the calls in flight to end, by counting the open connections.
     Finishing {
         until: Moment,
         /// Whether all callers have acked.
@@ -58,7 +61,8 @@ enum State {
         /// Why calls may be in flight, by the last count.
         open: Option<String>,
     },
-    /// The program has received the stop signal. `None`: it has been killed.
+    /// The program has received the stop signal. It is killed at `until`, which is `None` once it
+    /// has been killed.
     Stopping {
         until: Option<Moment>,
     },
@@ -78,6 +82,7 @@ pub(crate) struct Supervisor {
     readiness: Readiness,
     /// The time of the next check. `None` while a check runs, and when there are no more checks.
     check_at: Option<Moment>,
+    /// The time at which the last check began.
     checked_at: Moment,
     last_failure: Option<String>,
     /// The end of the certificate that the program serves, if it is due for renewal.
@@ -88,6 +93,7 @@ pub(crate) struct Supervisor {
     /// Whether an error about the desired status was logged.
     is_trouble_logged: bool,
     desired: DesiredStatus,
+    /// Whether the registry may have the instance, so that the end must wait for a deregistration.
     may_be_registered: bool,
     stop_reason: Option<StopReason>,
     rejection: Option<Rejection>,
@@ -95,7 +101,7 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates a supervisor. It starts the program with the first [`Input::Tick`].
+    /// Creates a supervisor. The supervisor starts the program at the first [`Input::Tick`].
     pub(crate) fn new(rules: Rules) -> Self {
         Self {
             state: State::Starting {
@@ -125,14 +131,14 @@ impl Supervisor {
         }
 
         match input {
-            Input::Started(process) => self.started(process),
-            Input::NotStarted(reason) => self.not_started(now, reason),
-            Input::Checked(result) => self.checked(now, result),
-            Input::Served(ends) => self.served(ends),
-            Input::Counted(result) => self.counted(now, result),
-            Input::StopAsked => self.stop_asked(now),
-            Input::Exited(exit) => self.exited(now, exit),
-            Input::Registry(event) => self.registry_event(now, event),
+            Input::Started(process) => self.on_started(process),
+            Input::NotStarted(reason) => self.on_not_started(now, reason),
+            Input::Checked(result) => self.on_checked(now, result),
+            Input::Served(ends) => self.on_certificate_served(ends),
+            Input::Counted(result) => self.on_connections_counted(now, result),
+            Input::StopAsked => self.on_stop_asked(now),
+            Input::Exited(exit) => self.on_exited(now, exit),
+            Input::Registry(event) => self.on_registry_event(now, event),
             Input::Tick => {}
         }
 
@@ -180,25 +186,27 @@ impl Supervisor {
         }
     }
 
-    /// Registers the instance before its program opens the port. The registry then removes a dead
-    /// instance at this address, whose calls would reach the program.
-    fn started(&mut self, process: u32) {
+    /// Registers the instance as not ready, before its program opens the port. The registry then
+    /// removes any dead instance at the same address. Otherwise the calls for that dead instance
+    /// would reach this program before it is ready.
+    fn on_started(&mut self, process: u32) {
         self.log(LogEvent::Started { process });
-        // A live process may have the port. Its instance must stay until this program is ready.
+        // If the port was already open, the instance at this address may be alive. Registering now
+        // would remove it, so the registration waits until this program is ready.
         if !self.rules.is_port_open {
             self.may_be_registered = true;
             self.set_desired(DesiredStatus::Unready(String::new()));
         }
     }
 
-    fn not_started(&mut self, now: Moment, reason: String) {
+    fn on_not_started(&mut self, now: Moment, reason: String) {
         self.log(LogEvent::NotStarted {
             reason: reason.clone(),
         });
         self.leave(now, Ending::NotStarted(reason));
     }
 
-    fn checked(&mut self, now: Moment, result: Result<(), String>) {
+    fn on_checked(&mut self, now: Moment, result: Result<(), String>) {
         let passed = result.is_ok();
         if let Err(reason) = result {
             self.last_failure = Some(reason);
@@ -217,10 +225,13 @@ impl Supervisor {
                 self.judge(now, passed);
                 self.rules.check_interval
             }
+            // The program is no longer starting or serving, so the result is ignored and no further
+            // check is scheduled.
             _ => return,
         };
         self.check_at = Some(now.max(self.checked_at + interval));
 
+        // If the check now fails for another reason than the registry knows, report the new reason.
         if let DesiredStatus::Unready(reported) = &self.desired
             && self.last_failure.as_ref() != Some(reported)
             && now >= self.next_reason_at
@@ -235,7 +246,7 @@ impl Supervisor {
         self.set_desired(DesiredStatus::Unready(reason));
     }
 
-    fn served(&mut self, ends: Option<SystemTime>) {
+    fn on_certificate_served(&mut self, ends: Option<SystemTime>) {
         if self.certificate_ends != ends {
             self.certificate_ends = ends;
             self.effects.push_back(Effect::ReportCertificate(ends));
@@ -278,7 +289,9 @@ impl Supervisor {
         }
     }
 
-    fn stop_asked(&mut self, now: Moment) {
+    /// Handles a stop signal. The first one begins an orderly end. Each further one skips the
+    /// current wait: for the drain, for the exit of the program, or for the deregistration.
+    fn on_stop_asked(&mut self, now: Moment) {
         let is_repeated = self.stop_reason == Some(StopReason::Asked);
         match self.state.clone() {
             State::Draining { .. } | State::Finishing { .. } if is_repeated => {
@@ -336,7 +349,7 @@ impl Supervisor {
         self.state = State::Stopping { until: None };
     }
 
-    fn registry_event(&mut self, now: Moment, event: RegistryEvent) {
+    fn on_registry_event(&mut self, now: Moment, event: RegistryEvent) {
         match event {
             RegistryEvent::Announced => self.log(LogEvent::Announced),
             RegistryEvent::Registered => self.log(LogEvent::Registered),
@@ -359,8 +372,8 @@ impl Supervisor {
                 self.wind_up(now, StopReason::Retired);
             }
             RegistryEvent::Retired => {}
-            RegistryEvent::Drained(result) => self.drained(now, result),
-            RegistryEvent::Left(result) => self.left(result),
+            RegistryEvent::Drained(result) => self.on_drained(now, result),
+            RegistryEvent::Left(result) => self.on_deregistered(result),
         }
     }
 
@@ -372,7 +385,8 @@ impl Supervisor {
         }
     }
 
-    fn drained(&mut self, now: Moment, result: Result<Vec<String>, String>) {
+    /// Handles the answer to the drain, which lists the callers that have not acked it.
+    fn on_drained(&mut self, now: Moment, result: Result<Vec<String>, String>) {
         let State::Draining { until } = self.state else {
             return;
         };
@@ -384,6 +398,7 @@ impl Supervisor {
             Err(reason) => self.log(LogEvent::NotDrained { reason }),
         }
 
+        // The wait for acks has used up the time of the drain, so none is left for calls in flight.
         if until <= now && !is_acked {
             return self.end_drain(now);
         }
@@ -396,7 +411,7 @@ impl Supervisor {
         };
     }
 
-    fn counted(&mut self, now: Moment, result: Result<usize, String>) {
+    fn on_connections_counted(&mut self, now: Moment, result: Result<usize, String>) {
         let State::Finishing { is_acked, open, .. } = &mut self.state else {
             return;
         };
@@ -413,7 +428,9 @@ impl Supervisor {
             Err(reason) => format!("its connections cannot be seen: {reason}"),
         };
 
-        if open.replace(reason.clone()).is_none() {
+        let is_first_count = open.is_none();
+        *open = Some(reason.clone());
+        if is_first_count {
             self.log(LogEvent::CallsOpen { reason });
         }
         self.effects.push_back(Effect::Count(COUNT_INTERVAL));
@@ -423,7 +440,7 @@ impl Supervisor {
         self.stop(now, self.stop_reason.clone().unwrap_or(StopReason::Asked));
     }
 
-    fn left(&mut self, result: Result<(), String>) {
+    fn on_deregistered(&mut self, result: Result<(), String>) {
         if !self.may_be_registered {
             return;
         }
@@ -438,7 +455,7 @@ impl Supervisor {
         }
     }
 
-    fn exited(&mut self, now: Moment, exit: ChildExit) {
+    fn on_exited(&mut self, now: Moment, exit: ChildExit) {
         if matches!(self.state, State::Leaving { .. }) {
             return;
         }
@@ -459,10 +476,12 @@ impl Supervisor {
     fn leave(&mut self, now: Moment, ending: Ending) {
         self.check_at = None;
         if self.desired != DesiredStatus::Absent {
-            self.set_desired(match (&ending, &self.stop_reason) {
+            // The exit is reported only if the program ended by itself, without being stopped.
+            let status = match (&ending, &self.stop_reason) {
                 (Ending::Child(exit), None) => DesiredStatus::Exited(*exit),
                 _ => DesiredStatus::Absent,
-            });
+            };
+            self.set_desired(status);
         }
 
         if self.may_be_registered {

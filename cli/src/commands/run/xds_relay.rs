@@ -56,7 +56,8 @@ struct Replicas {
     admin: AdminClient,
     credentials: Option<Credentials>,
     output: Output,
-    /// Empty until the program connects, so a program without gRPC causes no request.
+    /// The xDS addresses of the replicas. They are fetched when the program first connects, so a
+    /// program without gRPC causes no request.
     addresses: Vec<String>,
     has_warned: bool,
 }
@@ -110,12 +111,13 @@ async fn serve(listener: TcpListener, mut replicas: Replicas) {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
+        // Remove the tasks of closed connections, or the set would grow without limit.
         while connections.try_join_next().is_some() {}
 
         if replicas.may_be_used_by(&client).await
             && let Some(mut replica) = replicas.connect().await
         {
-            // A failure only delays small messages.
+            // An error is ignored, because without this option small messages are only delayed.
             let _ = client.set_nodelay(true);
             connections.spawn(async move { copy_bidirectional(&mut client, &mut replica).await });
         }
@@ -123,16 +125,20 @@ async fn serve(listener: TcpListener, mut replicas: Replicas) {
 }
 
 impl Replicas {
-    /// With TLS, a client of the relay acts with the certificate of the instance. So it must run as
-    /// the same user, who can read that key anyway.
+    /// Whether a client may use the relay. With TLS, a client acts with the certificate of the
+    /// instance. So the client must run as the same user as this process, who can read the key
+    /// anyway.
     async fn may_be_used_by(&self, client: &TcpStream) -> bool {
-        let (Ok(from), Ok(to)) = (client.peer_addr(), client.local_addr()) else {
+        let (Ok(client_address), Ok(relay_address)) = (client.peer_addr(), client.local_addr())
+        else {
             return false;
         };
-        self.credentials.is_none() || connections::owner(from, to).await == Some(geteuid().as_raw())
+        self.credentials.is_none()
+            || connections::owner(client_address, relay_address).await == Some(geteuid().as_raw())
     }
 
-    /// Asks the registry for the addresses only if no known one answers.
+    /// Connects to any replica. Asks the registry for the addresses only if no known address
+    /// answers.
     async fn connect(&mut self) -> Option<ClientStream> {
         if let Some(stream) = self.connect_to_known().await {
             return Some(stream);
@@ -156,7 +162,8 @@ impl Replicas {
     }
 
     async fn connect_to_known(&mut self) -> Option<ClientStream> {
-        // A replica that hangs still accepts connections, so each attempt begins at a random one.
+        // A replica that hangs still accepts connections, so with a fixed order every retry would
+        // reach the same hanging replica.
         self.addresses.shuffle(&mut rand::rng());
         for address in &self.addresses {
             if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {

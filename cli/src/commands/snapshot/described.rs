@@ -11,7 +11,7 @@ use trimtab_server::raft::entry::State;
 
 use crate::output::format::{format_count, format_time};
 
-/// The description of a state.
+/// The description of the registry state in a snapshot file or a data directory.
 #[derive(Debug, Serialize)]
 pub(super) struct Described {
     /// The file or directory.
@@ -23,12 +23,12 @@ pub(super) struct Described {
     index: u64,
     term: u64,
     unconfirmed_entries: u64,
-    /// Only for a data directory.
+    /// The highest index that the replica knew to be committed. Only a data directory has it.
     #[serde(skip_serializing_if = "Option::is_none")]
     commit_index: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     snapshot_index: Option<u64>,
-    /// Only for a snapshot file.
+    /// When the snapshot was saved. Only a snapshot file has this field and the next two.
     #[serde(skip_serializing_if = "Option::is_none")]
     saved_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -204,14 +204,14 @@ impl Described {
 
 /// Formats counts, for example `2 services, 3 groups, 120 instances`.
 pub(super) fn contents(services: u64, groups: u64, instances: u64) -> String {
-    let some = |number: u64, what: &str| {
+    let counted = |number: u64, what: &str| {
         let plural = if number == 1 { "" } else { "s" };
         format!("{} {what}{plural}", format_count(number))
     };
     let parts = [
-        some(services, "service"),
-        some(groups, "group"),
-        some(instances, "instance"),
+        counted(services, "service"),
+        counted(groups, "group"),
+        counted(instances, "instance"),
     ];
     parts.join(", ")
 }

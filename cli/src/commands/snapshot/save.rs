@@ -69,10 +69,10 @@ pub(super) async fn run(args: &SaveArgs, context: &Context) -> Result<(), CliErr
     };
 
     let is_stdout = target.is_stdout();
-    let written = target.finish().map_err(failure)?;
+    let snapshot = target.finish().map_err(failure)?;
 
     let described =
-        Described::file(args.file.display().to_string(), &written).with_damage(damage.as_ref());
+        Described::file(args.file.display().to_string(), &snapshot).with_damage(damage.as_ref());
     context.output.warnings(&described.warnings());
     if is_stdout {
         let text = described.to_text();
@@ -94,7 +94,8 @@ async fn from_registry(
     Ok(())
 }
 
-/// Returns the damage of the directory, if it has any.
+/// Writes the state in the data directory of a stopped replica to `target`. Returns the damage of
+/// the directory, if it has any.
 fn from_directory(
     directory: &Path,
     allow_stale: bool,

@@ -11,13 +11,14 @@ use trimtab_server::raft::backup::file::SnapshotFile;
 use super::failure;
 use crate::error::{CliError, ExitCode};
 
-/// A target gets a snapshot only after all of it was checked.
+/// The destination of a snapshot. The snapshot arrives there only after it was checked completely.
 #[derive(Debug)]
 pub(super) enum Target {
     File(AtomicFile),
-    /// It cannot be replaced or read again, so the snapshot is collected in memory.
+    /// Stdout, a pipe or a device. What was written to a stream cannot be read again or taken back,
+    /// so the snapshot is first collected and checked in memory.
     Stream {
-        /// `None`: stdout.
+        /// The path of the pipe or device, or `None` for stdout.
         path: Option<PathBuf>,
         content: Vec<u8>,
     },
@@ -26,20 +27,33 @@ pub(super) enum Target {
 impl Target {
     pub(super) fn open(path: &Path, force: bool) -> Result<Self, CliError> {
         let existing = fs::metadata(path).ok();
-        let path = if path == Path::new("-") || existing.as_ref().is_some_and(is_stdout) {
-            if io::stdout().is_terminal() {
-                let message = "a snapshot is binary data, and stdout is a terminal: name a file, or redirect stdout";
-                return Err(CliError::new(ExitCode::Refused, message));
-            }
-            None
-        } else if force && existing.is_some_and(|found| !found.is_file()) {
-            Some(path.to_owned())
-        } else {
-            let file = AtomicFile::begin(path, force);
-            return file.map(Self::File).map_err(failure);
-        };
-        let content = Vec::new();
-        Ok(Self::Stream { path, content })
+
+        if path == Path::new("-") || existing.as_ref().is_some_and(is_stdout) {
+            return Self::stdout();
+        }
+
+        // A pipe or a device must be written to in place. An atomic file would replace it.
+        let is_special_file = existing.is_some_and(|metadata| !metadata.is_file());
+        if force && is_special_file {
+            return Ok(Self::Stream {
+                path: Some(path.to_owned()),
+                content: Vec::new(),
+            });
+        }
+
+        let file = AtomicFile::begin(path, force).map_err(failure)?;
+        Ok(Self::File(file))
+    }
+
+    fn stdout() -> Result<Self, CliError> {
+        if io::stdout().is_terminal() {
+            let message = "a snapshot is binary data, and stdout is a terminal: name a file, or redirect stdout";
+            return Err(CliError::new(ExitCode::Refused, message));
+        }
+        Ok(Self::Stream {
+            path: None,
+            content: Vec::new(),
+        })
     }
 
     pub(super) fn is_stdout(&self) -> bool {
@@ -58,15 +72,15 @@ impl Target {
     pub(super) fn finish(self) -> Result<SnapshotFile, BackupError> {
         match self {
             Self::File(file) => {
-                let written = SnapshotFile::read(file.temporary_path())?;
+                let checked = SnapshotFile::read(file.temporary_path())?;
                 file.finish()?;
-                Ok(written)
+                Ok(checked)
             }
             Self::Stream { path, content } => {
                 let name = path.as_deref().unwrap_or(Path::new("stdout"));
                 let checked = SnapshotFile::read_from(&content[..], content.len() as u64, name)?;
 
-                let written = match &path {
+                let write_result = match &path {
                     Some(path) => File::options()
                         .write(true)
                         .open(path)
@@ -77,7 +91,7 @@ impl Target {
                     }
                 };
                 // A closed pipe is an error here: the backup is incomplete.
-                written.map_err(|source| BackupError::File {
+                write_result.map_err(|source| BackupError::File {
                     action: "write",
                     path: name.to_owned(),
                     source,

@@ -33,7 +33,13 @@ impl Listing {
     pub(super) fn new(mut overview: DescribeAllResponse, all: bool) -> Self {
         let services = &mut overview.services;
         let count = services.len();
-        services.retain(|status| all || status.gone_for() < Some(HIDDEN_AFTER));
+        if !all {
+            services.retain(|status| {
+                status
+                    .gone_for()
+                    .is_none_or(|gone_for| gone_for < HIDDEN_AFTER)
+            });
+        }
         sort_by_urgency(services);
         let hidden = count - services.len();
         Self { overview, hidden }
@@ -52,6 +58,8 @@ impl Listing {
     pub(super) fn text(&self) -> String {
         let mut text = alarm::list(&self.overview.alarms);
 
+        // The table is rendered as a whole so that its columns align. The rollout and the alarms of
+        // each service are then inserted below its row.
         let rendered = self.table().render();
         let mut lines = rendered.split_inclusive('\n');
         text.extend(lines.next());
@@ -141,7 +149,8 @@ fn lines_below_row(status: &DescribeResponse) -> String {
         text.push_str(&rollout_line("  ", rollout));
     }
 
-    // The alarm of a symptom is left out. Its row shows the failures, below the alarm of its cause.
+    // An alarm with a likely cause in another service is only a symptom, and is left out. The row
+    // of this service already shows the failures, and stands below the alarm of the cause.
     let alarms: Vec<_> = status
         .alarms
         .iter()

@@ -19,7 +19,7 @@ use crate::output::table::{
 use crate::output::{alarm, route, rules};
 
 /// The maximum number of instances or statuses in one list.
-const FAILING_SHOWN: usize = 5;
+const LIST_LENGTH_MAX: usize = 5;
 
 /// Shows the status of a service. `all` also shows groups that have had no instance for more than a
 /// day. `uses_tls` says whether this command connects with TLS.
@@ -111,13 +111,13 @@ fn callers(status: &DescribeResponse) -> String {
         ),
     };
 
-    let silent = status
+    let silent_caller = status
         .third_party_callers
         .iter()
         .find(|caller| caller.profile.is_some_and(|profile| profile.is_silent));
     let unreported = if status.totals.is_some_and(|totals| totals.is_scraped) {
         "note: callers report nothing, so the calls are from the instances' metrics\n".to_owned()
-    } else if let Some(caller) = silent {
+    } else if let Some(caller) = silent_caller {
         format!(
             "note: {} callers report nothing. Their calls and failures are NOT counted here\n",
             caller.kind
@@ -168,27 +168,28 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
     table.render()
 }
 
-/// Says what the table has no column for, and where its latencies are not measured.
+/// Returns the notes below the table of groups. They list the calls that have no column, and the
+/// groups whose latency is estimated or unknown.
 fn call_notes(groups: &[&GroupStatus]) -> String {
-    let list = |item: fn(&GroupStatus) -> Option<String>| {
+    let list_groups = |item: fn(&GroupStatus) -> Option<String>| {
         let items: Vec<String> = groups.iter().filter_map(|group| item(group)).collect();
         items.join(", ")
     };
 
-    let client_errors = list(|group| {
+    let client_errors = list_groups(|group| {
         let percent = group.client_errors as f64 * 100.0 / group.calls.max(1) as f64;
         (group.client_errors > 0).then(|| format!("{} {percent:.2}%", group.name))
     });
-    let unreachable = list(|group| {
+    let unreachable = list_groups(|group| {
         let calls = format_count(group.unreachable);
         (group.unreachable > 0).then(|| format!("{} {calls}", group.name))
     });
-    let direct = list(|group| {
+    let direct = list_groups(|group| {
         let calls = format_count(group.direct_calls);
         (group.direct_calls > 0).then(|| format!("{} {calls}", group.name))
     });
-    let estimated = list(|group| group.latency_estimate.map(|_| group.name.clone()));
-    let unknown = list(|group| {
+    let estimated = list_groups(|group| group.latency_estimate.map(|_| group.name.clone()));
+    let unknown = list_groups(|group| {
         let is_known = group.latency_p50.is_some() || group.latency_estimate.is_some();
         (group.calls > group.errors && group.statuses.is_empty() && !is_known)
             .then(|| group.name.clone())
@@ -234,10 +235,11 @@ fn statuses(status: &DescribeResponse) -> String {
     if entries.is_empty() {
         return String::new();
     }
+    // Only the first entries are shown, so failures come first, and among them the most frequent.
     entries.sort_by_key(|(_, entry)| Reverse((entry.is_failure, entry.calls)));
 
     let mut table = Table::new(&["METHOD", "GROUP", "STATUS", ">CALLS", ">OF"]);
-    for (group, entry) in entries.into_iter().take(FAILING_SHOWN) {
+    for (group, entry) in entries.into_iter().take(LIST_LENGTH_MAX) {
         table.row([
             entry.method.clone().into(),
             group.clone().into(),
@@ -263,7 +265,7 @@ fn failing_instances(status: &DescribeResponse) -> String {
     failing.sort_by_key(|detail| Reverse(detail.errors));
 
     let mut table = Table::new(&["FAILING INSTANCE", "GROUP", "ADDRESS", ">ERRORS", "STATUS"]);
-    for detail in failing.iter().take(FAILING_SHOWN) {
+    for detail in failing.iter().take(LIST_LENGTH_MAX) {
         table.row([
             detail.instance().id.clone().into(),
             detail.instance().group.clone().into(),
@@ -276,7 +278,8 @@ fn failing_instances(status: &DescribeResponse) -> String {
     table.render()
 }
 
-/// Says why instances are not ready, and since when. Those that have waited longest come first.
+/// Says why instances are not ready, and since when. The instances that have waited longest come
+/// first.
 fn not_ready(status: &DescribeResponse) -> String {
     let mut unready: Vec<_> = status
         .instances
@@ -286,7 +289,7 @@ fn not_ready(status: &DescribeResponse) -> String {
     unready.sort_by_key(|detail| detail.not_ready_since());
 
     let mut text = String::new();
-    for detail in unready.iter().take(FAILING_SHOWN) {
+    for detail in unready.iter().take(LIST_LENGTH_MAX) {
         let instance = detail.instance();
         let age = detail
             .not_ready_since()
@@ -298,14 +301,18 @@ fn not_ready(status: &DescribeResponse) -> String {
             format_duration(age.unwrap_or_default())
         );
         if !detail.not_ready_reason.is_empty() {
-            // The reason is quoted, because the instance chose its text.
+            // The instance chose the text of the reason. Quoting escapes any control characters in
+            // it, which would otherwise reach the terminal.
             line += &format!(": {:?}", detail.not_ready_reason);
         }
         text += &wrapped("not ready:", NOTICE, &line);
     }
 
-    if unready.len() > FAILING_SHOWN {
-        let more = format!("{} more; see --output json", unready.len() - FAILING_SHOWN);
+    if unready.len() > LIST_LENGTH_MAX {
+        let more = format!(
+            "{} more; see --output json",
+            unready.len() - LIST_LENGTH_MAX
+        );
         text += &wrapped("not ready:", NOTICE, &more);
     }
     text
@@ -368,14 +375,15 @@ fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
         ]);
     }
 
-    let unnamed = (status.third_party_callers_total as usize)
+    let unlisted = (status.third_party_callers_total as usize)
         .saturating_sub(status.third_party_callers.len());
-    let more = match unnamed {
+    let more = match unlisted {
         0 => String::new(),
         more => format!("and {} more\n", format_count(more as u64)),
     };
 
-    // With TLS a name ends with its identity, which an operator may need to revoke.
+    // With TLS, the name of a caller ends with its identity. An operator needs the whole identity
+    // to revoke it, so names are shortened only without TLS.
     if !uses_tls {
         table.fit(1, 10);
     }

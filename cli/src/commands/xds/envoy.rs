@@ -20,7 +20,8 @@ use crate::error::{CliError, ExitCode};
 /// The name of the Envoy cluster that contains the replicas.
 const REGISTRY: &str = "trimtab-registry";
 
-/// The same replicas, for the statistics of calls. A replica that hangs there delays no route.
+/// The name of a second cluster with the same replicas, to which Envoy sends the statistics of
+/// calls. It is separate so that a replica that hangs on these reports delays no route.
 const REPORTS: &str = "trimtab-reports";
 
 const CONNECTIONS_DEFAULT: u32 = 50_000;
@@ -94,28 +95,29 @@ pub(super) fn bootstrap(
     args: &EnvoyArgs,
     part_of: Option<&str>,
 ) -> Result<Value, CliError> {
-    let from_registry = json!({
+    let ads_config = json!({
         "api_type": "GRPC",
         "transport_api_version": "V3",
         "set_node_on_first_message_only": true,
         "grpc_services": [{ "envoy_grpc": {
             "cluster_name": REGISTRY,
-            // By default, Envoy returns up to 30 seconds after the registry.
+            // With its default backoff, Envoy would reconnect up to 30 seconds after the registry
+            // is back.
             "retry_policy": { "retry_back_off": { "base_interval": "0.5s", "max_interval": "4s" } },
         } }],
     });
     let by_ads = json!({ "resource_api_version": "V3", "ads": {} });
-    let wanted = metadata(services, args)?;
+    let trimtab_metadata = metadata(services, args)?;
 
     let mut bootstrap = json!({
         "node": {
             "id": node.id,
             "cluster": "trimtab",
             "locality": { "zone": node.zone },
-            "metadata": { "trimtab": wanted },
+            "metadata": { "trimtab": trimtab_metadata },
         },
         "dynamic_resources": {
-            "ads_config": from_registry,
+            "ads_config": ads_config,
             "cds_config": by_ads,
             "lds_config": by_ads,
         },
@@ -162,29 +164,42 @@ pub(super) fn bootstrap(
     Ok(bootstrap)
 }
 
-/// What the registry must know about this Envoy.
-fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
-    let invalid = |cause: String| CliError::new(ExitCode::InvalidArgument, cause);
-    let named = args
-        .hosts
-        .iter()
-        .map(|(service, _)| service)
-        .chain(args.response_timeouts.iter().map(|(service, _)| service));
-    if let Some(other) = named
-        .flatten()
-        .find(|service| !services.is_empty() && !services.contains(service))
-    {
-        return Err(invalid(format!(
-            "an option names {other}, which this Envoy does not call"
-        ))
-        .hint("add it to the services"));
+/// Refuses a `--host` or `--response-timeout` for a service that this Envoy does not call.
+fn check_named_services(services: &[String], args: &EnvoyArgs) -> Result<(), CliError> {
+    // Without a list of services, Envoy calls all of them.
+    if services.is_empty() {
+        return Ok(());
     }
+
+    let in_hosts = args.hosts.iter().map(|(service, _)| service);
+    let in_timeouts = args.response_timeouts.iter().map(|(service, _)| service);
+    for service in in_hosts.chain(in_timeouts).flatten() {
+        if !services.contains(service) {
+            let cause = format!("an option names {service}, which this Envoy does not call");
+            return Err(
+                CliError::new(ExitCode::InvalidArgument, cause).hint("add it to the services")
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Maps each public name of `--host`, in lower case, to its service.
+fn services_by_host<'a>(
+    services: &'a [String],
+    args: &'a EnvoyArgs,
+) -> Result<BTreeMap<String, &'a String>, CliError> {
+    let invalid = |cause: String| CliError::new(ExitCode::InvalidArgument, cause);
 
     let mut hosts = BTreeMap::new();
     for (service, host) in &args.hosts {
-        let ((Some(service), _) | (None, [service])) = (service, services) else {
-            return Err(invalid(format!("--host {host} names no service"))
-                .hint(format!("write --host SERVICE={host}")));
+        let service = match (service, services) {
+            (Some(service), _) => service,
+            (None, [only_service]) => only_service,
+            (None, _) => {
+                return Err(invalid(format!("--host {host} names no service"))
+                    .hint(format!("write --host SERVICE={host}")));
+            }
         };
         if hosts.insert(host.to_ascii_lowercase(), service).is_some() {
             return Err(
@@ -192,7 +207,14 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
             );
         }
     }
+    Ok(hosts)
+}
 
+/// Returns the node metadata, which tells the registry how to configure this Envoy.
+fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
+    check_named_services(services, args)?;
+
+    let hosts = services_by_host(services, args)?;
     let timeouts: BTreeMap<_, _> = args
         .response_timeouts
         .iter()
@@ -221,6 +243,7 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
         "trusted_proxies": args.trusted_proxies,
     });
 
+    // Options that are not set are left out of the file.
     if let Some(fields) = metadata.as_object_mut() {
         fields.retain(|_, value| ![json!(null), json!(false), json!({})].contains(value));
     }
@@ -253,7 +276,8 @@ fn connection_limit(args: &EnvoyArgs) -> Value {
     )
 }
 
-/// Each export goes to the next replica. One that fails gets none for a while.
+/// Returns the Envoy cluster for the statistics of calls. Each export goes to the next replica, and
+/// a replica that fails gets no exports for a while.
 fn reports(servers: &Servers, tls: Option<&Files>) -> Value {
     let mut cluster = registry(REPORTS, servers, tls);
     cluster["outlier_detection"] = json!({ "consecutive_5xx": 1, "max_ejection_percent": 50 });

@@ -20,7 +20,8 @@ pub(super) fn bootstrap(
         "xds_servers": [{
             "server_uri": target,
             "channel_creds": [credentials],
-            // A client then keeps resources that the registry loses for a moment.
+            // With `ignore_resource_deletion`, a client keeps resources that the registry loses for
+            // a moment.
             "server_features": ["xds_v3", "ignore_resource_deletion"],
         }],
         "node": {

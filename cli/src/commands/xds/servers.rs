@@ -49,13 +49,13 @@ impl Servers {
             let port = port.parse().ok().filter(|port| *port > 0)?;
             (!host.is_empty()).then(|| (host.to_owned(), port))
         };
-        let each = addresses.iter().map(|address| {
+        let servers = addresses.iter().map(|address| {
             parse(address).ok_or_else(|| {
                 let cause = format!("--servers is {address:?}: expected HOST:PORT");
                 CliError::new(ExitCode::InvalidArgument, cause)
             })
         });
-        Ok(Servers(each.collect::<Result<_, _>>()?))
+        Ok(Servers(servers.collect::<Result<_, _>>()?))
     }
 
     /// Returns one URI for all replicas. With it, a gRPC client fails over from one replica to the
@@ -86,7 +86,8 @@ impl Servers {
 }
 
 fn uri(addresses: &BTreeSet<SocketAddr>) -> String {
-    // IPv4 addresses are sorted first.
+    // A URI can have addresses of only one family. IPv4 addresses sort first, so IPv4 is used if
+    // there is any such address.
     let is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let same_family = addresses
         .iter()

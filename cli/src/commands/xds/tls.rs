@@ -34,7 +34,8 @@ pub(super) struct Files {
 
 impl Files {
     /// Reads the certificate of `--tls`. Returns `None` if the client connects without TLS.
-    /// `secrets` is the directory for the secrets of Envoy, by default that of the certificate.
+    /// `secrets` is the directory for the secrets of Envoy, by default the directory of the
+    /// certificate.
     pub(super) fn from_flags(
         global: &GlobalArgs,
         secrets: Option<&Path>,
@@ -51,6 +52,7 @@ impl Files {
         let loaded = credentials.current();
         let identity = loaded.identity();
         let domain = identity.trust_domain();
+        // Only with the built-in roles is it known which URI the certificates of replicas have.
         let replica_prefix = RoleMapping::builtin(identity).and(domain);
 
         let path = |name: &str| -> io::Result<String> {
@@ -144,7 +146,7 @@ impl Files {
                 "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",
                 "common_tls_context": {
                     "alpn_protocols": ["h2"],
-                    // By default, Envoy connects with TLS 1.2.
+                    // By default, Envoy offers at most TLS 1.2 to a server.
                     "tls_params": { "tls_maximum_protocol_version": "TLSv1_3" },
                     "tls_certificate_sds_secret_configs": [self.secret(CERTIFICATE_SECRET)],
                     "combined_validation_context": {
@@ -157,10 +159,11 @@ impl Files {
     }
 }
 
-/// Replaces a file at once. The directory can belong to another user, so this must not write
-/// through a link.
+/// Replaces a file atomically. The directory can belong to another user, who could put a symbolic
+/// link there. So the text goes to a newly created file, which is then renamed.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("json.new");
+    // An earlier run may have left this file. If it cannot be removed, `create_new` fails.
     let _ = fs::remove_file(&new);
     let mut file = fs::File::create_new(&new)?;
     file.write_all(text.as_bytes())?;

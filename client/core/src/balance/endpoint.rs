@@ -156,7 +156,7 @@ impl<C: Connection> Endpoint<C> {
         } else {
             outcome
         };
-        let is_suspicious = stats.outliers.record(outcome_for_ejection);
+        let has_reached_failure_limit = stats.outliers.record(outcome_for_ejection);
 
         // If the call had a response, `response_started` has recorded its latency.
         let has_failed = matches!(
@@ -178,15 +178,16 @@ impl<C: Connection> Endpoint<C> {
             metrics.record(outcome);
         }
 
-        is_suspicious
+        has_reached_failure_limit
     }
 
     /// The time after which a cancelled call counts as a failure.
     fn time_limit(&self, now: Instant) -> Duration {
+        let is_idle = false;
         let latency = self
             .stats()
             .latency()
-            .get(now, false)
+            .get(now, is_idle)
             .unwrap_or(LATENCY_DEFAULT);
         CANCELLED_MIN.max(latency * CANCELLED_LATENCIES)
     }

@@ -34,7 +34,7 @@ const NO_ENDPOINT: u16 = u16::MAX;
 pub(crate) struct EndpointGroup<T> {
     name: Arc<str>,
     endpoints: Box<[GroupEndpoint<T>]>,
-    /// All endpoints, or those in the caller's zone if they are preferred.
+    /// The endpoints in the caller's zone if that zone is preferred, and otherwise all endpoints.
     local: Tier,
     /// Endpoints that take the calls for which `local` has no capacity.
     spillover: Option<Tier>,
@@ -84,7 +84,8 @@ impl<T> EndpointGroup<T> {
 
         // The hash table and the zones cover all candidates, including those that take no calls.
         let uses_hash = config.balancing == Balancing::ConsistentHash;
-        let hashed = uses_hash.then(|| group.candidates.iter().map(id_and_capacity).collect());
+        let table_endpoints =
+            uses_hash.then(|| group.candidates.iter().map(id_and_capacity).collect());
         let zones: Vec<Arc<str>> = match config.zone {
             Some(_) => group
                 .candidates
@@ -94,7 +95,9 @@ impl<T> EndpointGroup<T> {
             None => Vec::new(),
         };
 
-        // Slow start is applied after that, so that it puts no group in panic and moves no keys.
+        // Slow start lowers the capacities only here, after the hash table has its input and the
+        // active endpoints are chosen. Otherwise it could put the group in panic, and each of its
+        // steps would move keys.
         let mut endpoints = group.into_active();
         for (_, candidate) in &mut endpoints {
             candidate.capacity *= candidate.slow_start_step;
@@ -117,8 +120,8 @@ impl<T> EndpointGroup<T> {
         let spillover = (!weights.spillover.is_empty())
             .then(|| tier(spillover_from, weights.spillover, &mut state.spillover));
 
-        let consistent_hash =
-            hashed.map(|all| ConsistentHash::new(all, &endpoints, &mut state.table));
+        let consistent_hash = table_endpoints
+            .map(|candidates| ConsistentHash::new(candidates, &endpoints, &mut state.table));
 
         let total_capacity: f64 = endpoints
             .iter()
@@ -208,6 +211,8 @@ impl<T> EndpointGroup<T> {
             _ => self.pick_from(&self.local, accepts, now, rng),
         };
 
+        // The picks above look at only some endpoints. The call must not go without an endpoint
+        // while another one could take it.
         picked.or_else(|| self.pick_any(accepts, rng))
     }
 
@@ -254,19 +259,20 @@ fn less_loaded<'a, T>(
     second: &'a GroupEndpoint<T>,
     now: Instant,
 ) -> &'a GroupEndpoint<T> {
+    // The 1 stands for the new call. Without it, the latencies of idle endpoints would not matter.
     let queue = |endpoint: &GroupEndpoint<T>| {
         f64::from(endpoint.stats.in_flight()) / endpoint.relative_capacity + 1.0
     };
     let latency = |endpoint: &GroupEndpoint<T>| endpoint.stats.expected_latency(now);
 
-    let slower = match (latency(first), latency(second)) {
+    let latency_ratio = match (latency(first), latency(second)) {
         (Some(first), Some(second)) => second.as_secs_f64() / first.as_secs_f64(),
         _ => 1.0,
     };
-    let is_similar = (1.0 / LATENCY_TOLERANCE..=LATENCY_TOLERANCE).contains(&slower);
-    let slower = if is_similar { 1.0 } else { slower };
+    let is_similar = (1.0 / LATENCY_TOLERANCE..=LATENCY_TOLERANCE).contains(&latency_ratio);
+    let slowdown = if is_similar { 1.0 } else { latency_ratio };
 
-    if queue(second) * slower < queue(first) {
+    if queue(second) * slowdown < queue(first) {
         second
     } else {
         first
@@ -280,19 +286,19 @@ fn id_and_capacity<T>(candidate: &Candidate<T>) -> (u64, u32) {
 // === impl ConsistentHash ===
 
 impl ConsistentHash {
-    /// `all` has the id hash and the capacity of each endpoint of the group. `active` has the
-    /// endpoints that take calls, with their positions in `all`.
+    /// `candidates` has the id hash and the capacity of each endpoint of the group. `active` has
+    /// the endpoints that take calls, with their positions in `candidates`.
     fn new<T>(
-        all: Vec<(u64, u32)>,
+        candidates: Vec<(u64, u32)>,
         active: &[(usize, Candidate<T>)],
         table: &mut Option<Arc<Table>>,
     ) -> Self {
-        let mut endpoints = vec![NO_ENDPOINT; all.len()];
-        for (position, (position_in_all, _)) in active.iter().enumerate() {
-            endpoints[*position_in_all] = position.try_into().unwrap_or(NO_ENDPOINT);
+        let mut endpoints = vec![NO_ENDPOINT; candidates.len()];
+        for (position, (candidate_position, _)) in active.iter().enumerate() {
+            endpoints[*candidate_position] = position.try_into().unwrap_or(NO_ENDPOINT);
         }
         Self {
-            table: Table::renew(table, all),
+            table: Table::renew(table, candidates),
             endpoints: endpoints.into(),
         }
     }

@@ -36,7 +36,7 @@ pub struct EndpointSet<C> {
     loads: Arc<Loads>,
     /// The newest view, as received.
     received: Arc<View>,
-    /// The cluster that sent it. `None`: an earlier process cached it.
+    /// The cluster that sent the newest view. `None` if an earlier process cached the view.
     cluster: Option<u64>,
     /// The newest view with the retained endpoints.
     view: Arc<View>,
@@ -95,9 +95,9 @@ impl<C: Connection> EndpointSet<C> {
     /// Applies a new view. Endpoints that are still listed keep their connections. `connect` opens
     /// connections to the new endpoints, by address and TLS identity.
     ///
-    /// `cluster` is the cluster that sent the view. `None`: an earlier process cached it. Its
-    /// addresses may belong to other processes by now. So its endpoints are not retained when the
-    /// next view drops them.
+    /// `cluster` is the cluster that sent the view, or `None` if an earlier process cached the
+    /// view. The addresses of a cached view may belong to other processes by now, so its endpoints
+    /// are not retained when the next view drops them.
     pub fn apply_view(
         &mut self,
         view: Arc<View>,
@@ -105,18 +105,19 @@ impl<C: Connection> EndpointSet<C> {
         now: Instant,
         connect: impl FnMut(&Arc<str>, Option<&Arc<str>>) -> Arc<C>,
     ) {
-        // Each cluster counts its own revisions.
+        // Each cluster counts its own revisions, so the known revision says nothing about a view of
+        // another cluster. Any reuse of an address that such a view reports counts as new.
         let known_revision = if cluster == self.cluster {
             self.received.revision
         } else {
             0
         };
-        let reused = view.address_reuse > known_revision;
+        let has_address_reuse = view.address_reuse > known_revision;
 
         let is_healthy = |instance: &Instance| is_healthy(&self.endpoints, instance);
-        let retained = self
-            .retained
-            .apply_view(&self.received, &view, reused, is_healthy, now);
+        let retained =
+            self.retained
+                .apply_view(&self.received, &view, has_address_reuse, is_healthy, now);
         if retained > 0 {
             tracing::info!(
                 service = &*self.service,
@@ -148,6 +149,7 @@ impl<C: Connection> EndpointSet<C> {
         let is_healthy = |instance: &Instance| is_healthy(&self.endpoints, instance);
         let released = self.retained.release(is_healthy, now);
         let has_subset = |group: &Group| self.subset_size(group).is_some();
+        // A subset replaces instances that have disconnected, so it can change without a new view.
         if released || self.view.groups.iter().any(has_subset) {
             let view = self.retained.add_to(&self.received);
             self.set_endpoints(view, now, &mut connect);
@@ -219,7 +221,8 @@ impl<C: Connection> EndpointSet<C> {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<UnreachableCounter> {
-        // The registry tolerates a drain too, but not in a report that arrives long after it.
+        // A group that has drained is unreachable on purpose, so its calls are not counted. The
+        // registry tolerates a drain too, but not in a report that arrives long after the drain.
         let mut groups = fallback.unreachable.clone();
         groups.retain(|group| !self.view.is_drained(group));
 
@@ -252,6 +255,7 @@ impl<C: Connection> EndpointSet<C> {
         self.loads.set_canary(canary, self.caller.reads_bodies);
     }
 
+    /// The endpoints of a group whose status allows calls, whether or not they are connected.
     fn candidates(&self, group: &Group) -> Vec<Candidate<Arc<Endpoint<C>>>> {
         let candidate = |instance: &Instance| {
             let endpoint = self.endpoints.get(&instance.id)?;
@@ -276,8 +280,9 @@ impl<C: Connection> EndpointSet<C> {
             .collect()
     }
 
-    /// Selects the instances of a group to connect to: all instances, or this caller's subset. In
-    /// the subset, another instance replaces a disconnected instance.
+    /// Returns for each instance of a group whether to connect to it. Without a subset, all
+    /// instances are selected. In a subset, another instance replaces a disconnected instance.
+    /// Connections beyond the size of the subset are subtracted from `spare`.
     fn select(&self, group: &Group, endpoints: &Endpoints<C>, spare: &mut usize) -> Vec<bool> {
         let Some(size) = self.subset_size(group) else {
             return vec![true; group.instances.len()];
@@ -306,7 +311,8 @@ impl<C: Connection> EndpointSet<C> {
         self.subset.select(size, spare, &instances)
     }
 
-    /// The connections of this service that the subsets of its groups leave.
+    /// The number of connections that the caller's limit still allows when each group has its
+    /// subset.
     fn spare_connections(&self) -> usize {
         let sizes = self
             .view
@@ -324,7 +330,9 @@ impl<C: Connection> EndpointSet<C> {
             .subset_size
             .map_or(usize::MAX, |size| size.get() as usize);
 
-        // Groups with more weight have priority.
+        // The groups share the caller's limit of connections. Groups with more weight take their
+        // connections first, and the name decides between equal weights. Each group gets at least
+        // one connection, because it could otherwise take no calls.
         let has_priority =
             |other: &&Group| (other.weight, &group.name) > (group.weight, &other.name);
         let taken: usize = self
@@ -357,40 +365,23 @@ impl<C: Connection> EndpointSet<C> {
             let selected = self.select(group, &former, &mut spare);
 
             for (instance, is_selected) in group.instances.iter().zip(selected) {
-                // A connection closes after its last call. From that, a draining instance learns
-                // that it may stop.
-                let is_selected = is_selected && instance.status != InstanceStatus::Draining;
-                let has_moved = |endpoint: &Endpoint<C>| {
-                    *endpoint.connection.address() != instance.address
-                        || endpoint.tls_identity != instance.tls_identity
-                };
-                let known = match former.remove(&instance.id) {
-                    Some(known) if has_moved(&known) || !is_selected => {
-                        known.connection.close();
-                        None
-                    }
-                    known => known,
-                };
+                // A connection closes after its last call. A draining instance waits for its
+                // connections to close before it stops, so its connection must not be kept.
+                let is_wanted = is_selected && instance.status != InstanceStatus::Draining;
 
-                let connection = match &known {
-                    Some(known) => Arc::clone(&known.connection),
-                    None if !is_selected => continue,
-                    None => connect(&instance.address, instance.tls_identity.as_ref()),
-                };
-
-                let was_unready = known
-                    .as_ref()
-                    .is_some_and(|known| known.status != InstanceStatus::Ready);
-                if instance.status == InstanceStatus::Ready && was_unready {
-                    connection.retry_now();
+                let mut known = former.remove(&instance.id);
+                let obsolete = known.take_if(|known| has_moved(known, instance) || !is_wanted);
+                if let Some(obsolete) = obsolete {
+                    obsolete.connection.close();
+                }
+                if !is_wanted {
+                    continue;
                 }
 
-                let same_group = known.filter(|known| known.group == group.name);
-                let metrics = same_group.and_then(|known| known.metrics.clone());
-                let has_metrics = self.caller.instance_metrics;
-                let new_metrics =
-                    || CallCounters::for_instance(&self.service, &group.name, &instance.id);
-
+                let connection = match &known {
+                    Some(known) => reuse_connection(known, instance),
+                    None => connect(&instance.address, instance.tls_identity.as_ref()),
+                };
                 let endpoint = Endpoint {
                     id: Arc::clone(&instance.id),
                     id_hash: xxh3_64(instance.id.as_bytes()),
@@ -401,16 +392,38 @@ impl<C: Connection> EndpointSet<C> {
                     tls_identity: instance.tls_identity.clone(),
                     connection,
                     group_load: Arc::clone(&group_load),
-                    metrics: metrics.or_else(|| has_metrics.then(new_metrics)),
+                    metrics: self.instance_counters(known.as_deref(), group, instance),
                 };
                 self.endpoints
                     .insert(Arc::clone(&instance.id), Arc::new(endpoint));
             }
         }
 
+        // The endpoints that are left over belong to instances that the view no longer lists.
         for endpoint in former.into_values() {
             endpoint.connection.close();
         }
+    }
+
+    /// Returns the call counters of an instance, if this process counts calls for each instance.
+    /// The counters have the group as a label, so those of the `known` endpoint are kept only if
+    /// the instance is still in the same group.
+    fn instance_counters(
+        &self,
+        known: Option<&Endpoint<C>>,
+        group: &Group,
+        instance: &Instance,
+    ) -> Option<CallCounters> {
+        if let Some(known) = known
+            && known.group == group.name
+            && known.metrics.is_some()
+        {
+            return known.metrics.clone();
+        }
+
+        self.caller
+            .instance_metrics
+            .then(|| CallCounters::for_instance(&self.service, &group.name, &instance.id))
     }
 
     /// Returns whether an endpoint was ejected, or an ejection ended.
@@ -432,6 +445,22 @@ impl<C: Connection> EndpointSet<C> {
 
         !changes.is_empty()
     }
+}
+
+/// Whether the instance has another address or TLS identity than the endpoint was connected to.
+fn has_moved<C: Connection>(endpoint: &Endpoint<C>, instance: &Instance) -> bool {
+    *endpoint.connection.address() != instance.address
+        || endpoint.tls_identity != instance.tls_identity
+}
+
+/// Returns the connection of `known`, for the endpoint that replaces it.
+fn reuse_connection<C: Connection>(known: &Endpoint<C>, instance: &Instance) -> Arc<C> {
+    // Attempts to connect may have failed while the instance was not READY. Without a retry, it
+    // would get no calls until the backoff has passed.
+    if instance.status == InstanceStatus::Ready && known.status != InstanceStatus::Ready {
+        known.connection.retry_now();
+    }
+    Arc::clone(&known.connection)
 }
 
 /// Whether the endpoint is connected to the process that the registry listed.

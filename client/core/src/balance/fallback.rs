@@ -153,8 +153,9 @@ fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Fall
 // === impl CandidateGroup ===
 
 impl<T> CandidateGroup<T> {
-    /// Whether an endpoint is connected, or is being connected for the first time. Otherwise the
-    /// first of many connections would take all calls. An attempt to connect is short.
+    /// Whether an endpoint is connected, or is being connected for the first time. A first attempt
+    /// counts, because the group that connects first would otherwise take the calls of all groups.
+    /// Such an attempt is short.
     pub(crate) fn is_reachable(&self) -> bool {
         self.candidates
             .iter()

@@ -32,7 +32,8 @@ impl LatencyAverage {
         });
         average.samples = average.samples.saturating_add(1);
 
-        // The first samples have equal weights.
+        // The weight grows with the time since the last sample. It is at least 1 / samples, or the
+        // very first sample would dominate the average for seconds.
         let weight = (1.0 - average.decay(now)).max(1.0 / f64::from(average.samples));
         average.seconds += (latency - average.seconds) * weight;
         average.updated = average.updated.max(now);
@@ -41,8 +42,9 @@ impl LatencyAverage {
     /// Adds the duration of a call that failed. It never lowers the average: an endpoint that fails
     /// at once is not fast.
     pub(crate) fn record_failure(&self, now: Instant, duration: Duration) {
+        let is_idle = false;
         if self
-            .get(now, false)
+            .get(now, is_idle)
             .is_some_and(|average| average < duration)
         {
             self.record(now, duration);

@@ -22,9 +22,9 @@ const WEIGHT_PARTS: f64 = 1_000.0;
 pub(crate) struct Tier {
     /// The positions of the endpoints in the group.
     endpoints: Range<usize>,
-    /// `None` if there are no endpoints.
+    /// Draws an endpoint by weight. `None` if there are no endpoints.
     weights: Option<WeightedIndex<u64>>,
-    /// `None` unless the policy is round robin.
+    /// The turns of the endpoints. `None` unless the policy is round robin.
     round_robin: Option<Arc<WeightedRoundRobin>>,
 }
 
@@ -115,6 +115,9 @@ impl LocalityWeights {
         let is_local = |candidate: &Candidate<T>| *candidate.zone == *zone;
         let weight =
             |candidate: &Candidate<T>| split.spillover_weight(&candidate.zone, candidate.capacity);
+
+        // A tier is a range of positions. So the local endpoints must come first, and the
+        // endpoints that take spillover next.
         endpoints
             .sort_by_key(|(_, candidate)| Reverse((is_local(candidate), weight(candidate) > 0.0)));
 

@@ -153,6 +153,9 @@ impl OutlierDetector {
         changes
     }
 
+    /// Ends the ejections whose time is over, or whose endpoint no longer serves. If the policy is
+    /// disabled, it ends all ejections. It also passes the policy's limit of failures to the
+    /// counters.
     fn end_ejections(
         &mut self,
         now: Instant,
@@ -184,7 +187,9 @@ impl OutlierDetector {
                 counters.half_open();
             }
 
-            // A new connection has new counters, so the endpoint is no longer ejected.
+            // The counters decide whether an endpoint is ejected, and a new connection has new
+            // counters. The time of the old ejection is cleared, so that `next_check` does not
+            // return it.
             if let Some(ejections) = ejections
                 && !counters.is_ejected()
             {
@@ -195,6 +200,8 @@ impl OutlierDetector {
         changes
     }
 
+    /// Resets the counts of calls. An endpoint that had a success and is not ejected has one
+    /// ejection forgiven, so that its next ejection is shorter.
     fn start_interval(&mut self, hosts: &[Host<'_>]) {
         for host in hosts {
             let (successes, _) = host.counters.interval();
@@ -249,21 +256,27 @@ fn ejection_quotas<'a>(
     hosts: &[Host<'a>],
     policy: &OutlierPolicy,
 ) -> BTreeMap<&'a Arc<str>, usize> {
-    let mut counts: BTreeMap<&Arc<str>, (usize, usize)> = BTreeMap::new();
+    #[derive(Default)]
+    struct GroupCounts {
+        serving: usize,
+        ejected: usize,
+    }
+
+    let mut groups: BTreeMap<&Arc<str>, GroupCounts> = BTreeMap::new();
     for host in hosts.iter().filter(|host| host.is_serving) {
-        let (serving, ejected) = counts.entry(host.group).or_default();
-        *serving += 1;
-        *ejected += usize::from(host.counters.is_ejected());
+        let counts = groups.entry(host.group).or_default();
+        counts.serving += 1;
+        counts.ejected += usize::from(host.counters.is_ejected());
     }
 
     let percent = usize::try_from(policy.max_ejected_percent).unwrap_or(100);
-    let quota = |(serving, ejected): (usize, usize)| {
-        let most = (serving * percent / 100).max(1).min(serving - 1);
-        most.saturating_sub(ejected)
+    let quota = |GroupCounts { serving, ejected }: GroupCounts| {
+        let ejected_max = (serving * percent / 100).max(1).min(serving - 1);
+        ejected_max.saturating_sub(ejected)
     };
-    counts
+    groups
         .into_iter()
-        .map(|(group, count)| (group, quota(count)))
+        .map(|(group, counts)| (group, quota(counts)))
         .collect()
 }
 

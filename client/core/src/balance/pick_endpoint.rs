@@ -74,8 +74,9 @@ pub fn pick<'a, C>(
             Some(bucket) => picker.group_of(bucket),
             None => picker.position(group),
         };
-        let leaves = *failed_twice && home.is_some_and(|home| picker.share(home) <= LEFT_SHARE_MAX);
-        let endpoint = pick_for_retry(picker, home, leaves, tried, affinity, now, rng)?;
+        let leaves_home =
+            *failed_twice && home.is_some_and(|home| picker.share(home) <= LEFT_SHARE_MAX);
+        let endpoint = pick_for_retry(picker, home, leaves_home, tried, affinity, now, rng)?;
         return Some((endpoint, context(endpoint)));
     }
 
@@ -88,18 +89,21 @@ pub fn pick<'a, C>(
     };
 
     let endpoint = picker.pick(group, affinity.key.as_ref(), |_| true, now, rng);
+    // The call keeps its group while it waits. With a new turn for each try, a busy group would
+    // lose its share to the others.
     if endpoint.is_none() {
         *choice = picker.group_name(group).cloned().map(GroupChoice::Turn);
     }
     endpoint.map(|endpoint| (endpoint, context(endpoint)))
 }
 
-/// Picks another endpoint of the call's group, unless the call leaves the group. If there is none,
-/// it picks an endpoint of another group. The last choice is an endpoint that was tried before.
+/// Picks the endpoint for a retry. `home` is the group of the call. The order of preference is: an
+/// untried endpoint of `home` unless `leaves_home` is set, an untried endpoint of another group, an
+/// untried endpoint of `home`, and at last an endpoint that was tried before.
 fn pick_for_retry<'a, C>(
     picker: &'a Picker<Arc<Endpoint<C>>>,
     home: Option<usize>,
-    leaves: bool,
+    leaves_home: bool,
     tried: &[Arc<Endpoint<C>>],
     affinity: &Affinity,
     now: Instant,
@@ -112,7 +116,7 @@ fn pick_for_retry<'a, C>(
             .any(|other| Arc::ptr_eq(&other.connection, &endpoint.connection))
     };
 
-    let first_choice = if leaves { None } else { home };
+    let first_choice = if leaves_home { None } else { home };
     first_choice
         .and_then(|home| picker.pick_for_retry(home, key, is_untried, now, rng))
         .or_else(|| picker.pick_other_group(home, key, is_untried, now, rng))

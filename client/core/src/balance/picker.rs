@@ -25,11 +25,12 @@ use crate::view::View;
 pub struct Picker<T> {
     /// The groups that take calls, in the order of their names.
     groups: Box<[EndpointGroup<T>]>,
-    /// `None` before the first view.
+    /// Divides the calls that are not sticky between `groups`. `None` before the first view.
     round_robin: Option<Arc<WeightedRoundRobin>>,
     buckets: HashBuckets,
     fallback: Fallback,
-    /// `None` while all groups with weight can be reached.
+    /// Counts the calls that the weights give to unreachable groups. `None` while all groups with
+    /// weight can be reached.
     unreachable: Option<UnreachableCounter>,
     /// Each group that a rule names has a picker with only that group.
     rule_groups: Box<[(Arc<str>, Picker<T>)]>,
@@ -67,7 +68,8 @@ impl<T> Default for Picker<T> {
 }
 
 impl<T> Picker<T> {
-    /// `groups` are in the order of their names.
+    /// Builds a picker. `groups` must be sorted by name. `state` carries round robins and hash
+    /// tables from one picker to the next, so that they continue if their items are the same.
     pub(crate) fn new(
         groups: Vec<CandidateGroup<T>>,
         config: &PickerConfig<'_>,
@@ -75,6 +77,8 @@ impl<T> Picker<T> {
         rng: &mut impl Rng,
     ) -> Self {
         let fallback = Fallback::new(&groups, config.fallback);
+        // Groups that cannot be reached stay in this list. They keep their intervals of buckets, so
+        // that the sticky calls of the other groups do not move.
         let route: Vec<BucketOwner> = groups
             .iter()
             .filter(|group| group.weight > 0)
@@ -93,6 +97,8 @@ impl<T> Picker<T> {
                 (weights, hash_buckets(route.into_iter()))
             }
             _ => {
+                // Fallback groups have no weight in the route, so their capacities divide the
+                // calls.
                 let weights = weights_by_capacity(&active);
                 let buckets = hash_buckets(weights.iter().map(|weight| BucketOwner {
                     rank: 0,
@@ -163,11 +169,17 @@ impl<T> Picker<T> {
         Some(Arc::clone(&self.source.view.rules.find(request)?.group))
     }
 
+    /// The picker and the text of the rule that matches a request. Returns `None` if the call must
+    /// follow the weights: no rule matches, or the rule allows a fallback and its group cannot take
+    /// calls.
     fn by_rule(&self, request: &request::Parts) -> Option<(&Self, &str)> {
         let rule = self.source.view.rules.find(request)?;
         let picker = self.rule_picker(&rule.group)?;
         let falls_back = rule.fallback && picker.fallback.level == FallbackLevel::Nothing;
-        (!falls_back).then_some((picker, &rule.text))
+        if falls_back {
+            return None;
+        }
+        Some((picker, &rule.text))
     }
 
     /// The picker for the calls that rules send to a group.
@@ -319,8 +331,8 @@ impl<T> Default for PickerSource<T> {
     }
 }
 
-/// Divides the buckets between `groups` in the order of their ranks. Those that take calls must
-/// come in the order of [`Picker::groups`].
+/// Divides the buckets between `groups` in the order of their ranks. The groups that take calls
+/// must come in the order of [`Picker::groups`], because a bucket refers to its group by position.
 fn hash_buckets(groups: impl Iterator<Item = BucketOwner>) -> HashBuckets {
     let mut positions = 0..;
     let mut ranked: Vec<(usize, (u32, Option<usize>))> = groups

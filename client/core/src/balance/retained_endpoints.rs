@@ -56,7 +56,8 @@ impl RetainedEndpoints {
                 && !listed.contains(&*instance.id)
                 && is_healthy(instance)
         };
-        // If the service vanishes, all retained endpoints count as standby.
+        // If the service vanishes, all retained endpoints count as standby. So an endpoint is not
+        // retained if its group could get no calls before: it would start to get them.
         let may_get_calls = |group: &&Group| {
             group.state != GroupState::RolledBack
                 && (group.weight > 0 || current.policy.fallback != FallbackPolicy::None)
@@ -81,6 +82,8 @@ impl RetainedEndpoints {
                     && !matches!(group.state, GroupState::Retiring | GroupState::RolledBack)
             })
         };
+        // An endpoint is released if its group is gone, being torn down or rolled back. A view
+        // without any group is the exception: the registry may have lost the whole service.
         if !next.groups.is_empty() {
             self.0.retain(|_, retained| is_in_use(&retained.group));
         }

@@ -20,7 +20,7 @@ pub(crate) struct SubsetSelector {
 pub(crate) enum Health {
     /// READY, and not known as disconnected.
     Alive,
-    /// It needs no connection: it cannot be reached, or it is DRAINING.
+    /// The endpoint needs no connection: it cannot be reached, or it is DRAINING.
     NotConnected,
     /// SUSPECT or retained.
     LastResort,
@@ -35,11 +35,12 @@ impl SubsetSelector {
         }
     }
 
-    /// Selects endpoints in the order of their rank until `size` of them are alive. The others
-    /// before them are selected too, so that they can return to the subset.
+    /// Selects endpoints in the order of their rank until `size` of them are alive. Endpoints that
+    /// are not connected and rank before those are selected too, so that they can return to the
+    /// subset when they connect again.
     ///
-    /// Those that need a connection fill the subset if too few endpoints are alive. Then they use
-    /// up `spare` connections.
+    /// Endpoints that are not READY need a connection. They first fill the places that too few
+    /// alive endpoints have left free. Beyond that, they use up `spare` connections.
     pub(crate) fn select(
         self,
         size: usize,
@@ -67,6 +68,8 @@ impl SubsetSelector {
             }
         }
 
+        // If not all fit, a last resort is worth more than an endpoint that takes no calls. The
+        // sort is stable, so the rank decides within each kind.
         not_ready.sort_by_key(|position| endpoints[*position].1 == Health::TakesNoCalls);
         not_ready.truncate(free.saturating_add(*spare));
         *spare -= not_ready.len().saturating_sub(free);

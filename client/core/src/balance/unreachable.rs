@@ -22,6 +22,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// The groups with weight that cannot be reached. It outlives the pickers.
 #[derive(Debug, Default)]
 pub(crate) struct UnreachableGroups {
+    /// The time since which each of these groups cannot be reached.
     since: BTreeMap<Arc<str>, Instant>,
     round_robin: Option<Arc<WeightedRoundRobin>>,
 }
@@ -29,7 +30,7 @@ pub(crate) struct UnreachableGroups {
 /// Divides calls by the weights, as if all groups could be reached.
 #[derive(Debug)]
 pub(crate) struct UnreachableCounter {
-    /// One entry for each group with weight. `None`: it can be reached.
+    /// One entry for each group with weight. The entry is `None` if the group can be reached.
     groups: Box<[Option<UnreachableGroup>]>,
     round_robin: Arc<WeightedRoundRobin>,
     buckets: HashBuckets,

@@ -59,7 +59,7 @@ pub(crate) struct Counts {
     pub(crate) samples: Vec<ResponseSamples>,
 }
 
-/// Calls to one instance. The fields mean the same as those of [`Counts`].
+/// Calls to one instance. Each field means the same as the field of that name in [`Counts`].
 #[derive(Debug, Default)]
 pub(crate) struct InstanceCounts {
     pub(crate) calls: u64,
@@ -78,7 +78,7 @@ pub(crate) struct Errors {
 /// The report about one group.
 #[derive(Debug, Default)]
 pub(crate) struct GroupReport {
-    /// Empty for calls that found no instance.
+    /// The name of the group. It is empty in the report about calls that found no instance.
     pub(crate) group: Arc<str>,
     /// Whether rules routed these calls.
     pub(crate) by_rule: bool,
@@ -111,8 +111,9 @@ pub struct OpenCall {
 enum Phase {
     /// The call waits for its response headers. The number is its key in [`Waits`].
     Waiting(usize),
+    /// The response headers have arrived.
     Answered,
-    /// The call hung, and was counted then.
+    /// The call waited so long that it was counted as failed. Its end must not count again.
     Counted,
     /// An earlier attempt went to another group.
     Fallback,
@@ -148,8 +149,8 @@ impl GroupLoad {
         state.last_call = Some(started);
         state.has_changed = true;
 
-        let set = bucket.map(|bucket| (bucket.number() % u16::from(BUCKET_SETS)) as u8);
-        let key = state.methods.open(request, set);
+        let bucket_set = bucket.map(|bucket| (bucket.number() % u16::from(BUCKET_SETS)) as u8);
+        let key = state.methods.open(request, bucket_set);
         let phase = if follows_weights {
             let instance = Arc::clone(instance);
             Phase::Waiting(state.waits.insert(Waiting {
@@ -224,27 +225,28 @@ impl GroupLoad {
         }
 
         if let Some(status) = state.end(instance, call, outcome, now) {
-            let whole = now.saturating_duration_since(call.started);
-            let latency = call.latency.unwrap_or(whole);
+            let duration = now.saturating_duration_since(call.started);
+            let latency = call.latency.unwrap_or(duration);
 
             let class = status.outcome();
-            let is_named =
+            let counts_for_instance =
                 class != calls::Outcome::Success || self.counts_instances.load(Ordering::Relaxed);
             state
                 .counts
-                .add(is_named.then_some(instance), class, latency);
+                .add(counts_for_instance.then_some(instance), class, latency);
             state.counts.retried += u64::from(call.is_retried && class == calls::Outcome::Failure);
 
             let count = state.methods.count(call.key, status);
             count.latency_micros += latency.as_micros() as u64;
-            count.body_micros += whole.saturating_sub(latency).as_micros() as u64;
+            count.body_micros += duration.saturating_sub(latency).as_micros() as u64;
             count.response_bytes += call.response_bytes;
         }
 
         state.methods.close(call.key);
     }
 
-    /// `None` unless the call has a sample, has not failed, and can be compared.
+    /// Compares the sample of a call with the responses of the control. Returns `None` if the call
+    /// has no sample, ended with neither a success nor a redirect, or cannot be compared yet.
     fn compare_sample(
         &self,
         instance: &str,
@@ -308,7 +310,7 @@ impl GroupLoad {
         self.state().waits.baseline()
     }
 
-    /// Counts the calls that hang as failed. `baseline` is what is usual for the service.
+    /// Counts the calls that hang as failed. `baseline` has the usual waits of the whole service.
     pub(super) fn count_hanging(&self, baseline: Option<Baseline>, now: Instant) {
         let mut state = self.state();
         for call in state.waits.take_hanging(baseline, now) {
@@ -317,7 +319,8 @@ impl GroupLoad {
         state.waits.forget_old(now);
     }
 
-    /// Takes the counts since the last report. It does not set `in_flight`.
+    /// Takes the counts since the last report. `in_flight` is left at 0, because it must also
+    /// include the calls to this group that another `GroupLoad` counts.
     pub(super) fn report(&self, group: &Arc<str>, by_rule: bool, now: Instant) -> GroupReport {
         let mut state = self.state();
         state.has_changed = false;
@@ -347,7 +350,8 @@ impl State {
         self.has_changed = true;
     }
 
-    /// Ends the wait of a call. Returns how the call is counted, if at all.
+    /// Ends the wait of a call. Returns the status under which the call must be counted, or `None`
+    /// if it was not sent, was counted already, or counts only as a fallback call.
     fn end(
         &mut self,
         instance: &Arc<str>,
@@ -360,6 +364,7 @@ impl State {
                 if outcome.is_answer() {
                     self.waits.answered(instance, call.started, now);
                 }
+                // A call that hung was counted as failed while it waited.
                 if !self.waits.remove(key) {
                     return None;
                 }
@@ -402,27 +407,40 @@ impl OpenCall {
         }
     }
 
-    /// `None` if the call was not sent, or was given up without a response.
+    /// The status under which the call is counted. `None` if the call was not sent, or was given up
+    /// without a response.
     fn final_status(&self, outcome: Outcome) -> Option<Status> {
         let class = self.status.outcome();
         let has_response = self.latency.is_some();
 
-        Some(match outcome {
+        let status = match outcome {
             Outcome::Success => self.status,
             Outcome::ClientError if class == calls::Outcome::ClientError => self.status,
             Outcome::ClientError => Status::CLIENT_ERROR,
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost | Outcome::Overloaded => {
-                match outcome {
-                    _ if class == calls::Outcome::Failure => self.status,
-                    _ if has_response => Status::BROKEN,
-                    Outcome::Reset | Outcome::ConnectionLost => Status::RESET,
-                    _ => Status::ERROR,
-                }
+                self.failure_status(outcome)
             }
+            // In the remaining cases, the call was not sent or the caller gave it up.
             _ if !has_response => return None,
             _ if self.status == Status::OK => Status::STREAM_CLOSED,
             _ => self.status,
-        })
+        };
+        Some(status)
+    }
+
+    /// The status of a call that has failed. If the recorded status names no failure, the result
+    /// says how the call broke off.
+    fn failure_status(&self, outcome: Outcome) -> Status {
+        let has_response = self.latency.is_some();
+        if self.status.outcome() == calls::Outcome::Failure {
+            self.status
+        } else if has_response {
+            Status::BROKEN
+        } else if matches!(outcome, Outcome::Reset | Outcome::ConnectionLost) {
+            Status::RESET
+        } else {
+            Status::ERROR
+        }
     }
 }
 
@@ -431,7 +449,8 @@ impl OpenCall {
 impl Counts {
     fn add_sample(&mut self, mut sample: ResponseSamples) {
         for known in &mut self.samples {
-            // With equal counts, `==` compares only what the samples are about.
+            // Samples that differ only in their count are merged. Copying the count first lets `==`
+            // compare all other fields.
             sample.responses = known.responses;
             if *known == sample {
                 known.responses += 1;

@@ -31,6 +31,7 @@ struct Method {
     counts: Vec<CallCount>,
     /// The number of open calls that hold its key.
     open: u32,
+    /// The number of recent calls. It decides which methods stay after a report.
     score: u64,
 }
 
@@ -82,6 +83,8 @@ impl Methods {
     /// Counts a call. Returns its row, to which its time and its bytes are added.
     pub(super) fn count(&mut self, key: Key, status: Status) -> &mut CallCount {
         let Method { counts, score, .. } = &mut self.methods[key.method];
+        // Calls to a method that the server does not know earn no score, so random paths cannot
+        // displace real methods.
         *score += u64::from(!status.is_unknown_method());
 
         let status = status.number();
@@ -122,6 +125,8 @@ impl Methods {
                 });
             }
 
+            // A method with open calls must stay whatever its rank, because these calls hold its
+            // key.
             if rank < METHODS_MAX / 2 || method.open > 0 {
                 self.keys.insert(name, key);
             } else {
@@ -133,7 +138,7 @@ impl Methods {
     }
 }
 
-/// Includes gRPC-Web.
+/// Whether the request is a gRPC call. gRPC-Web counts too.
 fn is_grpc(request: &request::Parts) -> bool {
     let kind = request.headers.get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))

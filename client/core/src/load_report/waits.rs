@@ -12,7 +12,7 @@ use trimtab_proto::latency::Latencies;
 
 use crate::load_report::methods::Key;
 
-/// "Far longer" is this many times as long.
+/// A wait is far longer than usual if it is this many times as long.
 const FAR: u32 = 4;
 
 /// A call that still waits never hangs before this time.
@@ -25,7 +25,8 @@ const SILENCE_MIN: Duration = Duration::from_millis(100);
 /// also the longest usual wait of a service that has not answered yet.
 const LONG_POLL: Duration = Duration::from_secs(30);
 
-/// A group with fewer answers may have had no long poll by chance.
+/// A group needs this many answers before it can lower the wait that counts as a long poll. With
+/// fewer, it may have had no long poll by chance.
 const ANSWERS_MIN: u64 = 100;
 
 /// Answers are remembered for one to two times this period.
@@ -34,7 +35,8 @@ const PERIOD: Duration = Duration::from_secs(5 * 60);
 /// The waits of the calls to one group.
 #[derive(Debug, Default)]
 pub(super) struct Waits {
-    /// `None`: the call was already counted as failed.
+    /// The calls without response headers. An entry is `None` if its call was already counted as
+    /// failed.
     waiting: Slab<Option<Waiting>>,
     current: Answers,
     previous: Answers,
@@ -67,17 +69,18 @@ pub(super) struct Baseline {
     answers: u64,
     median: Duration,
     longest: Duration,
-    /// How long its oldest call has waited while other calls were answered.
+    /// How long the group's oldest call has waited while other calls were answered.
     long_poll: Duration,
 }
 
 impl Baseline {
-    /// What is usual for a service with these groups. `None` without any.
+    /// Combines the baselines of a service's groups. Returns `None` if there are none.
     pub(super) fn from_groups(groups: &[Baseline]) -> Option<Baseline> {
         let main = *groups.iter().max_by_key(|group| group.answers)?;
 
-        // Late in a rollout the canary has most answers. Its calls that hang look like long polls,
-        // but the other groups have no such calls.
+        // Late in a rollout the canary has most answers, and its calls that hang look like long
+        // polls. Real long polls would show in the other groups too, so the shortest such wait of
+        // any group is used.
         let others = groups.iter().filter(|group| group.answers >= ANSWERS_MIN);
         let long_poll = others.fold(main.long_poll, |least, group| least.min(group.long_poll));
         Some(Baseline { long_poll, ..main })
@@ -90,7 +93,7 @@ impl Waits {
         self.waiting.insert(Some(call))
     }
 
-    /// Removes a call. Returns false if [`Waits::take_hanging`] has returned it.
+    /// Removes a call. Returns `false` if [`Waits::take_hanging`] has already returned the call.
     pub(super) fn remove(&mut self, key: usize) -> bool {
         self.waiting.try_remove(key).flatten().is_some()
     }
@@ -111,12 +114,17 @@ impl Waits {
     pub(super) fn give_up(&mut self, instance: &Arc<str>, started: Instant, now: Instant) -> bool {
         let baseline = self.service_baseline.or_else(|| self.baseline());
         let median = baseline.map_or(Duration::ZERO, |baseline| baseline.median);
+        // A call that was given up within twice the median wait says nothing about the instance,
+        // because a healthy instance often needs that long.
         if now.saturating_duration_since(started) < median * FAR / 2 {
             return false;
         }
 
-        let since = self.silent_since.entry(Arc::clone(instance));
-        let since = started.min(*since.or_insert(started));
+        let first_given_up = *self
+            .silent_since
+            .entry(Arc::clone(instance))
+            .or_insert(started);
+        let since = started.min(first_given_up);
         now.saturating_duration_since(since) >= SILENCE_MIN.max(median * FAR)
     }
 
@@ -126,7 +134,8 @@ impl Waits {
         waits.add(&self.previous.waits);
         let median = waits.quantile(0.5)?;
 
-        // A group that answers other calls meanwhile does not hang.
+        // If the group has answered other calls while its oldest call waited, that call may be a
+        // long poll. Its wait up to the last answer then counts as usual.
         let oldest = self
             .waiting
             .iter()

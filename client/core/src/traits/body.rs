@@ -16,7 +16,7 @@ const CUT_BYTES_MAX: usize = 3;
 #[derive(Debug)]
 pub struct Reader {
     traits: Traits,
-    /// `None`: the body is not read.
+    /// The format in which the body is read. `None` if the body is not read.
     format: Option<Format>,
     start: Vec<u8>,
     /// Whether the body has more bytes than `start`.
@@ -81,6 +81,8 @@ impl Reader {
             Some(format) => {
                 let valid = str::from_utf8(&self.start)
                     .map_or_else(|error| error.valid_up_to(), |text| text.len());
+                // The start of a longer body can end within a character. That must not count as
+                // invalid UTF-8.
                 let invalid_bytes_max = if is_whole { 0 } else { CUT_BYTES_MAX };
                 if self.start.len() - valid <= invalid_bytes_max {
                     traits.add(UTF_8.to_owned());

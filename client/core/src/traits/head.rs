@@ -4,8 +4,8 @@ use http::header::{CONTENT_TYPE, HeaderMap, SET_COOKIE};
 
 use super::{Traits, identifier};
 
-/// These describe the connection, the server, a cache or the kind of compression. A healthy release
-/// can change any of that.
+/// Headers that are no traits. They describe the connection, the server, a cache or the kind of
+/// compression, and a healthy release can change any of that.
 const LEFT_OUT: [&str; 14] = [
     "accept-ranges",
     "age",
@@ -23,7 +23,8 @@ const LEFT_OUT: [&str; 14] = [
     "x-powered-by",
 ];
 
-/// Browsers no longer read these, so frameworks drop them.
+/// More headers that are no traits. Browsers no longer read them, so a new version of a framework
+/// may drop them.
 const OBSOLETE: [&str; 6] = [
     "expect-ct",
     "p3p",
@@ -33,7 +34,8 @@ const OBSOLETE: [&str; 6] = [
     "x-xss-protection",
 ];
 
-/// Any other text after a semicolon could be a part of the cookie's value.
+/// The attributes of a cookie that are traits. Any other text after a semicolon could be a part of
+/// the cookie's value, which must not be reported.
 const COOKIE_ATTRIBUTES: [&str; 8] = [
     "domain",
     "expires",
@@ -112,8 +114,8 @@ pub(super) fn media_type(headers: &HeaderMap) -> String {
     String::from_utf8_lossy(first.unwrap_or_default().trim_ascii()).to_ascii_lowercase()
 }
 
-/// Exact types are not compared, because an upgrade may change `application/javascript` to
-/// `text/javascript`.
+/// The family of a media type, such as `json` or `image`. Exact types are not compared, because an
+/// upgrade may change `application/javascript` to `text/javascript`.
 pub(super) fn family(media_type: &str) -> Option<&str> {
     let (kind, subtype) = media_type.split_once('/')?;
     Some(match (kind, subtype.rsplit('+').next()?) {

@@ -46,7 +46,8 @@ struct Kind {
     /// The number of recent calls and the time since which they count. The control comes first,
     /// and then the canary.
     calls: [(f64, Instant); 2],
-    /// The control's samples, and those of them whose body was read.
+    /// The number of learned samples of the control: first all of them, then those whose body was
+    /// read.
     samples: [u32; 2],
     /// The share of the control's samples that have each trait.
     shares: BTreeMap<String, f64>,
@@ -81,6 +82,7 @@ impl Sampler {
 
         let (calls, since) = &mut kind.calls[usize::from(is_canary)];
         let mut elapsed = now.saturating_duration_since(*since);
+        // Halving both the count and its time keeps the rate, and makes old calls count less.
         if elapsed >= RATE_WINDOW {
             elapsed /= 2;
             *calls /= 2.0;
@@ -88,6 +90,7 @@ impl Sampler {
         }
         *calls += 1.0;
 
+        // The chance is (seconds + 1) / calls, which gives about one sample a second.
         random * *calls < elapsed.as_secs_f64() + 1.0
     }
 
@@ -127,7 +130,9 @@ impl Kind {
         }
     }
 
-    /// A name that most samples lack is forgotten. So names that are data take no room for long.
+    /// Updates the shares of the traits with a sample of the control. A trait that most samples
+    /// lack is forgotten. Otherwise names that are data, such as ids, would use up the room for
+    /// traits.
     fn learn(&mut self, traits: &Traits) {
         // The bodies are counted apart, because only some callers ask for compression.
         let [headers, bodies] = self.samples.map(|samples| samples < SAMPLES_LEARNED);

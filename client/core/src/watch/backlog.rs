@@ -1,7 +1,7 @@
 //! Responses that have arrived and are not applied yet.
 //!
-//! To apply a delta takes a time that grows with the size of the view. A large service can change
-//! faster than that. So the waiting deltas of a service become one.
+//! The time to apply a delta grows with the size of the view, and a large service can change faster
+//! than its deltas are applied. So the waiting deltas of a service are merged into one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
@@ -12,44 +12,73 @@ use trimtab_proto::v1::{Instance, InstanceStatusChange, ViewDelta, WatchResponse
 /// Returns responses with the same effect as `responses`, with consecutive deltas of each service
 /// merged.
 pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
-    // Each response, and the later deltas that continue it.
-    let mut chains: Vec<(WatchResponse, Vec<ViewDelta>)> = Vec::new();
-    // The chain that the next delta of each service can continue, and its last revision.
-    let mut open: HashMap<String, (usize, u64)> = HashMap::new();
+    let mut chains: Vec<Chain> = Vec::new();
+    // The chain that the next delta of each service can continue.
+    let mut open: HashMap<String, ChainEnd> = HashMap::new();
 
     for response in responses {
-        let last = chains.last().map(|(last, _)| last.possibly_stale);
+        // Merging moves a delta forward, to the start of its chain. The delta must not overtake
+        // another kind of response or a change of `possibly_stale`, so these close all chains.
+        let was_stale = chains.last().map(|chain| chain.first.possibly_stale);
         let is_delta = matches!(response.kind, Some(Kind::Delta(_)));
-        // Deltas do not pass other responses.
-        if !is_delta || last != Some(response.possibly_stale) {
+        if !is_delta || was_stale != Some(response.possibly_stale) {
             open.clear();
         }
 
         let Some(Kind::Delta(delta)) = &response.kind else {
-            chains.push((response, Vec::new()));
+            chains.push(Chain::new(response));
             continue;
         };
         match open.get_mut(&delta.service) {
-            Some((chain, revision)) if *revision == delta.from_revision => {
-                *revision = delta.revision;
-                chains[*chain].1.push(delta.clone());
+            Some(end) if end.revision == delta.from_revision => {
+                end.revision = delta.revision;
+                chains[end.position].later.push(delta.clone());
             }
             _ => {
-                open.insert(delta.service.clone(), (chains.len(), delta.revision));
-                chains.push((response, Vec::new()));
+                let end = ChainEnd {
+                    position: chains.len(),
+                    revision: delta.revision,
+                };
+                open.insert(delta.service.clone(), end);
+                chains.push(Chain::new(response));
             }
         }
     }
 
-    let merged = chains.into_iter().map(|(mut response, later)| {
-        if let Some(Kind::Delta(first)) = &mut response.kind
-            && !later.is_empty()
-        {
-            merge(first, later);
+    chains.into_iter().map(Chain::into_response).collect()
+}
+
+/// A response, and the later deltas that continue it.
+struct Chain {
+    first: WatchResponse,
+    later: Vec<ViewDelta>,
+}
+
+/// Where the next delta of a service can be appended.
+struct ChainEnd {
+    /// The position of the chain among all chains.
+    position: usize,
+    /// The revision after the last delta of the chain.
+    revision: u64,
+}
+
+impl Chain {
+    fn new(first: WatchResponse) -> Self {
+        Self {
+            first,
+            later: Vec::new(),
         }
-        response
-    });
-    merged.collect()
+    }
+
+    /// Merges the later deltas into the first response.
+    fn into_response(mut self) -> WatchResponse {
+        if let Some(Kind::Delta(delta)) = &mut self.first.kind
+            && !self.later.is_empty()
+        {
+            merge(delta, self.later);
+        }
+        self.first
+    }
 }
 
 enum InstanceChange {

@@ -26,7 +26,8 @@ pub struct OtherRegistry {
 }
 
 impl OtherRegistry {
-    /// `endpoints`: the number of configured endpoints.
+    /// Creates the state for this number of configured endpoints. `search` is the longest time for
+    /// which the known registry is searched.
     pub fn new(endpoints: usize, search: Duration) -> Self {
         Self {
             search,
@@ -68,6 +69,8 @@ impl OtherRegistry {
             return false;
         };
 
+        // If another registry answers at all endpoints, the known one is gone, and the search can
+        // end early. A silent endpoint may still be a replica of the known registry.
         let answers_everywhere = self.answered.iter().all(|answered| *answered);
         let searched = now.saturating_duration_since(since);
         (answers_everywhere && searched >= search_min(self.answered.len()))

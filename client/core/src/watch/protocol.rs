@@ -107,17 +107,18 @@ pub struct WatchProtocol {
     /// Until when views of an earlier registry stay in use. A new registry may not know all
     /// instances yet.
     keep_views_until: Option<Duration>,
+    /// Whether the first load report of this stream was taken. That report contains all groups.
     has_reported: bool,
 }
 
 /// The subscription of one service on this stream.
 #[derive(Debug, Default)]
 struct SubscriptionState {
-    /// The first balancer of the watch.
+    /// The first balancer of the watch. It tells this watch from a later watch of the same service.
     first_user: UserId,
     /// The revision of the last ack.
     acked: u64,
-    /// The registry requested no ack before this time.
+    /// The earliest time for the next ack. The registry can ask for a delay with each delta.
     ack_at: Duration,
     /// Whether the whole view was requested because a delta did not apply.
     awaits_view: bool,
@@ -302,11 +303,15 @@ impl WatchProtocol {
     /// Queues the subscriptions and acks that are missing on this stream.
     fn reconcile(&mut self, subscriptions: &Subscriptions) {
         self.acks_at = None;
+        // A full outbox takes no more requests. `next_request` calls this function again when the
+        // outbox is empty, so no subscription or ack is lost.
         self.is_behind = self.outbox.len() >= OUTBOX_MAX;
         if self.is_behind {
             return;
         }
 
+        // A watch that has ended and begun again has another first balancer. It is unsubscribed
+        // here and subscribed again below, because the new watch does not have the old one's view.
         let outbox = &mut self.outbox;
         self.subscribed.retain(|service, state| {
             let watched = subscriptions.get(service);
@@ -324,38 +329,45 @@ impl WatchProtocol {
                 self.outbox
                     .push_back(Request::Subscribe(subscribe(watched, cluster)));
             }
-            let state = self
-                .subscribed
+            self.subscribed
                 .entry(Arc::clone(&watched.name))
                 .or_insert_with(|| SubscriptionState {
                     first_user: watched.first_user,
                     ..SubscriptionState::default()
                 });
-
-            // Before the welcome the cluster is not known, and revisions belong to a cluster.
-            let applied = if self.is_established {
-                watched.applied_revision(self.cluster)
-            } else {
-                0
-            };
-            if applied <= state.acked {
-                continue;
-            }
-
-            if state.ack_at > self.now {
-                let due = self.acks_at.unwrap_or(Duration::MAX);
-                self.acks_at = Some(due.min(state.ack_at));
-            } else {
-                state.acked = applied;
-                // The calls in flight must arrive before the ack, because a teardown relies on
-                // both.
-                self.outbox.extend(calls_in_flight(watched));
-                self.outbox.push_back(Request::Ack(wire::Ack {
-                    service: watched.name.to_string(),
-                    revision: applied,
-                }));
-            }
+            self.acknowledge(watched);
         }
+    }
+
+    /// Acknowledges the revision that all balancers of a service use, if it is newer than the last
+    /// ack. If the registry has asked for a delay, this only schedules the ack.
+    fn acknowledge(&mut self, watched: &WatchedService) {
+        // Revisions belong to a cluster, and before the welcome the cluster is not known.
+        if !self.is_established {
+            return;
+        }
+        let Some(state) = self.subscribed.get_mut(&watched.name) else {
+            return;
+        };
+
+        let applied = watched.applied_revision(self.cluster);
+        if applied <= state.acked {
+            return;
+        }
+        if state.ack_at > self.now {
+            let due = self.acks_at.unwrap_or(Duration::MAX);
+            self.acks_at = Some(due.min(state.ack_at));
+            return;
+        }
+
+        // A teardown relies on both the ack and the number of calls in flight. If the ack arrived
+        // first, the registry could take a group for unused while it still has calls.
+        state.acked = applied;
+        self.outbox.extend(calls_in_flight(watched));
+        self.outbox.push_back(Request::Ack(wire::Ack {
+            service: watched.name.to_string(),
+            revision: applied,
+        }));
     }
 
     /// Accepts the replica's registry, unless this process must first search for the known
@@ -368,9 +380,10 @@ impl WatchProtocol {
         let known = subscriptions.cluster();
         let cluster = welcome.cluster_id;
 
-        // A restored registry is another one too: a replica that was removed could have restored
-        // it.
-        let is_known = cluster == 0 || [0, cluster].contains(&known);
+        // A registry that was restored from a backup of the known one counts as another registry
+        // too, because a replica that was removed could have restored it. An id of 0 means that the
+        // cluster is not known, so it matches any cluster.
+        let is_known = cluster == 0 || known == 0 || known == cluster;
         if !is_known && !self.accepted.other_registry {
             return Err(DisconnectReason::OtherRegistry);
         }
@@ -414,7 +427,7 @@ fn hello(caller: &CallerInfo) -> wire::Hello {
     }
 }
 
-/// `cluster` is the cluster that is expected to answer.
+/// Builds the subscription to a service. `cluster` is the cluster that is expected to answer.
 fn subscribe(watched: &WatchedService, cluster: u64) -> wire::Subscribe {
     let (known_revision, known_checksum, known_digest) = match &watched.state {
         // A replica sends nothing while its view is older than the known revision. So only
@@ -422,8 +435,8 @@ fn subscribe(watched: &WatchedService, cluster: u64) -> wire::Subscribe {
         ViewState::Present {
             view,
             checksum,
-            source: Source::Registry { cluster: by },
-        } if *by == cluster => (view.revision(), *checksum, view.digest()),
+            source: Source::Registry { cluster: sender },
+        } if *sender == cluster => (view.revision(), *checksum, view.digest()),
         _ => (0, 0, 0),
     };
 

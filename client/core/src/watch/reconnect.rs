@@ -32,7 +32,7 @@ pub struct Reconnect {
 }
 
 impl Reconnect {
-    /// `replicas`: the number of configured endpoints.
+    /// Creates the state for `replicas` configured endpoints.
     pub fn new(replicas: usize) -> Self {
         Self {
             replicas,
@@ -65,7 +65,8 @@ impl Reconnect {
         self.stale = match reason {
             DisconnectReason::Stale => self.stale + 1,
             DisconnectReason::LostLeader => 1,
-            // An unreachable replica cannot have a newer view either.
+            // A replica that cannot be used has no newer view to offer either. So it counts like a
+            // replica without a leader, but only if a search for a leader has begun.
             DisconnectReason::Broken(_) | DisconnectReason::OtherRegistry if !was_established => {
                 self.stale + usize::from(self.stale > 0)
             }

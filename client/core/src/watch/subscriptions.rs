@@ -72,9 +72,15 @@ pub struct WatchedService {
     pub(super) first_user: UserId,
     pub(super) state: ViewState,
     loads: Arc<Loads>,
-    /// The balancers of the service. For each: the cluster and the revision of the newest view from
-    /// the registry that it uses.
-    users: BTreeMap<UserId, (u64, u64)>,
+    /// The balancers of the service, each with the newest view from the registry that it uses.
+    users: BTreeMap<UserId, AppliedView>,
+}
+
+/// Identifies the view that a balancer uses. Both fields are 0 before its first view.
+#[derive(Debug, Default)]
+struct AppliedView {
+    cluster: u64,
+    revision: u64,
 }
 
 /// Identifies a balancer of a service.
@@ -168,13 +174,14 @@ impl Subscriptions {
         let user = UserId(self.last_user);
         let name: Arc<str> = service.into();
         let watched = self.services.entry(Arc::clone(&name)).or_insert_with(|| {
+            // An earlier watch may have calls that are not reported yet. Its counts continue.
             let loads = self
                 .ended
                 .remove(service)
                 .unwrap_or_else(|| Arc::new(Loads::new(&name)));
             WatchedService::new(name, user, loads)
         });
-        watched.users.insert(user, (0, 0));
+        watched.users.insert(user, AppliedView::default());
         Ok(user)
     }
 
@@ -208,11 +215,12 @@ impl Subscriptions {
             && let Some(watched) = self.services.get_mut(service)
             && let Some(applied) = watched.users.get_mut(&user)
         {
-            *applied = (cluster, revision);
+            *applied = AppliedView { cluster, revision };
         }
     }
 
-    /// Uses a cached view if the state of the service is not known. Returns whether it does.
+    /// Uses a cached view if the state of the service is not known. Returns whether the view is
+    /// used.
     pub fn use_cached_view(&mut self, service: &str, cached: ViewState) -> bool {
         match self.services.get_mut(service) {
             Some(watched) if matches!(watched.state, ViewState::Unknown) => {
@@ -241,7 +249,8 @@ impl Subscriptions {
         self.services.values()
     }
 
-    /// The cluster whose views this process uses, also from the cache; 0: not known.
+    /// The cluster whose views this process uses, or 0 if it is not known. Before the first
+    /// welcome, it is the cluster of a cached view.
     pub(super) fn cluster(&self) -> u64 {
         let sources = self
             .services()
@@ -280,9 +289,12 @@ impl WatchedService {
 
     /// The oldest revision that a balancer uses; 0 if a balancer uses a view of another cluster.
     pub(super) fn applied_revision(&self, cluster: u64) -> u64 {
-        let applied = self.users.values().map(|(by, revision)| match *by {
-            by if by == cluster => *revision,
-            _ => 0,
+        let applied = self.users.values().map(|view| {
+            if view.cluster == cluster {
+                view.revision
+            } else {
+                0
+            }
         });
         applied.min().unwrap_or(0)
     }

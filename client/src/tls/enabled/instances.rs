@@ -21,7 +21,8 @@ const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct InstanceTls {
     /// The certificate of this process. `None`: it has none.
     credentials: Option<Credentials>,
-    /// If set, all instances serve TLS. They prove their host name, not their identity.
+    /// The CAs and the server name of `BalancerBuilder::tls_ca`. If they are set, all instances
+    /// serve TLS, and prove that name instead of an identity.
     own_ca: Option<(CaFile, String)>,
     /// If set, all instances serve TLS and prove this identity.
     identity: Option<Arc<str>>,
@@ -125,6 +126,7 @@ impl InstanceTls {
                     .to_owned(),
             ),
             Ok(Err(error)) => Err(self.describe(&error)),
+            // Silence is no refusal, because some servers wait for the client to speak first.
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }

@@ -17,7 +17,7 @@ use crate::service_load::ServiceLoad;
 #[derive(Debug)]
 pub(super) struct Scope {
     pub(super) judged: Vec<GroupName>,
-    /// `None`: all that had calls.
+    /// The releases to compare with. `None` means all releases that had calls.
     pub(super) compared_with: Option<Vec<GroupName>>,
 }
 
@@ -37,9 +37,10 @@ pub(super) struct Calls<'a> {
 /// The requests to the whole service.
 pub(super) struct Requests {
     pub(super) all: Rate,
-    /// The same without the failures that may be usual, such as NOT_FOUND from a gRPC client.
+    /// All requests, but without counting failures that may be usual, such as NOT_FOUND from a gRPC
+    /// client.
     pub(super) certain: Rate,
-    /// Those that found no instance.
+    /// The requests that found no instance.
     pub(super) no_instance: u64,
 }
 
@@ -100,8 +101,9 @@ impl<'a> Calls<'a> {
         }
     }
 
-    /// Statuses and latencies differ between paths. So those of a group for one path are not
-    /// compared.
+    /// Whether a group gets calls of all paths, and not only those of a rule's path prefix.
+    /// Statuses and latencies differ between paths, so they cannot be compared for a group that
+    /// serves only some.
     pub(super) fn serves_all_paths(&self, group: &GroupName) -> bool {
         let route = &self.view.route;
         route.weights.get(group) > 0
@@ -130,7 +132,8 @@ impl<'a> Calls<'a> {
             groups.extend(self.groups());
         }
         for (_, load) in groups {
-            // A call that found its group unreachable went to another group, or found no instance.
+            // Unreachable calls are not counted here. Such a call went to another group or found no
+            // instance, and is counted there.
             let requests = Rate::from_requests(load);
             let faults = requests.faults.saturating_sub(load.ambiguous_errors);
             all = all.merge(requests);

@@ -20,8 +20,8 @@ pub(super) const FAILED_PART_NORMAL_MAX: f64 = 0.5;
 const FAILED_PART_HEALTHY: f64 = 0.01;
 
 impl Calls<'_> {
-    /// The finding about the whole service does not depend on the others, so that more harm never
-    /// gives a less severe alarm.
+    /// All findings of this window. The whole service is checked even if a release already has a
+    /// finding. Otherwise more harm could give a less severe alarm.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.comparisons();
         findings.extend(self.by_identity(Fault::Failure, |calls| {
@@ -93,7 +93,8 @@ impl Calls<'_> {
             message += &format!("; {} found it unreachable", load.unreachable);
         }
 
-        // Any visitor can ask for a missing page. Failures are always shown.
+        // Any visitor can ask for a missing page, so faults that one sticky user may have caused
+        // give no finding. Failures are the exception, and always give one.
         let table = self.service.tables.get(&Some(group.clone()));
         let is_of_one_user =
             table.is_some_and(|table| table.is_of_one_set(|status| fault.includes(status)));
@@ -126,7 +127,8 @@ impl Calls<'_> {
             let instance = self.view.instances.get(&outlier.id);
             instance.is_some_and(|instance| instance.status() == Status::Ready)
         });
-        // A long window still has the calls of a release that was rolled back.
+        // A long window still has the calls of a release that was rolled back. So its outliers
+        // count only if their release is still judged.
         let current =
             ready.filter(|outlier| !self.is_long || self.scope.judged.contains(outlier.group));
 
@@ -152,21 +154,21 @@ impl Calls<'_> {
     fn fewer_successes(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let before = self.before_switch_to(group)?;
         let now = client_faults(load);
-        let usual = client_faults(&before.load);
-        let [successful, usually_successful] = [now, usual].map(|rate| 1.0 - rate.part());
+        let baseline = client_faults(&before.load);
+        let [successful, usually_successful] = [now, baseline].map(|rate| 1.0 - rate.part());
         let usual_successes = usually_successful * before.rate * self.length.as_secs_f64();
 
         let has_collapsed = now.faults >= FAILED_MIN
             && successful < usually_successful / 2.0
             && (load.successes() as f64) < usual_successes / 2.0
-            && now.chance_above(usual) < CHANCE;
+            && now.chance_above(baseline) < CHANCE;
         has_collapsed.then(|| {
             let message = format!(
                 "{group} has no success in {} of its {} calls, {} before the switch {}",
                 now.percent(),
                 now.calls,
                 before.group,
-                usual.percent(),
+                baseline.percent(),
             );
             Finding {
                 suspect: Some(group.clone()),
@@ -179,11 +181,11 @@ impl Calls<'_> {
     fn slowness(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let finding = |message| Finding::new(Subject::Latency(group.clone()), message);
 
-        for (other, usual) in self
+        for (other, baseline) in self
             .others(group)
             .filter(|(other, _)| self.serves_all_paths(other))
         {
-            if let Some(message) = self.slower_than(group, load, other.as_str(), usual) {
+            if let Some(message) = self.slower_than(group, load, other.as_str(), baseline) {
                 return Some(Finding {
                     better: Some(other.clone()),
                     ..finding(message)
@@ -205,25 +207,26 @@ impl Calls<'_> {
         group: &GroupName,
         load: &Load,
         other: &str,
-        usual: &Load,
+        baseline: &Load,
     ) -> Option<String> {
-        if let Some(median) = much_faster(load, usual) {
-            let own = load.latencies.quantile(0.5)?;
+        if let Some(median) = much_faster(load, baseline) {
+            let slow_median = load.latencies.quantile(0.5)?;
             return Some(format!(
-                "{group} is slow: half of its calls take more than {own:.0?} ({other}: {median:.0?})"
+                "{group} is slow: half of its calls take more than {slow_median:.0?} ({other}: {median:.0?})"
             ));
         }
 
-        // An older release keeps its open streams when its share falls.
+        // The estimate from the calls in flight is used only for the newest release. An older
+        // release keeps its open streams when its share falls, and they would make it look slow.
         let is_newest = self.view.route.bucket_order.first() == Some(group);
         if !is_newest {
             return None;
         }
 
-        let own = slow_estimate(load, usual)?;
+        let estimate = slow_estimate(load, baseline)?;
         Some(format!(
             "{group} is slow, or has many open streams: by the calls in flight, a call takes about \
-             {own:.1?}. That is over 10 times as long as with {other}"
+             {estimate:.1?}. That is over 10 times as long as with {other}"
         ))
     }
 
@@ -264,8 +267,8 @@ impl Calls<'_> {
     /// The release that has all weight, if it has had all calls.
     pub(super) fn only_release(&self) -> Option<GroupName> {
         let only = self.view.route.weights.only()?;
-        let called: Vec<_> = self.called_by_route().map(|(group, _)| group).collect();
-        (called == [only] && self.requests().no_instance == 0).then(|| only.clone())
+        let called_groups: Vec<_> = self.called_by_route().map(|(group, _)| group).collect();
+        (called_groups == [only] && self.requests().no_instance == 0).then(|| only.clone())
     }
 }
 

@@ -10,19 +10,21 @@ use super::{Finding, Subject};
 use crate::outliers::Diagnosis;
 use crate::rate::{FAULTS_ALARM, Fault, LATENCY_ALARM, Rate, SLOW_PART, chance_bound};
 
-/// Calls are clearly below a threshold if calls at the threshold look so good less often than this.
+/// Calls are clearly below a threshold if the probability is less than this that calls exactly at
+/// the threshold would look as good.
 const CHANCE_OF_RECOVERY: f64 = 1e-3;
 
 /// The calls that count against a subject, such as its failed or its slow ones.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Excess {
     pub(super) rate: Rate,
-    /// Their highest part without a finding. `None`: the window has nothing to compare with.
+    /// The highest fraction of such calls that gives no finding. `None` if the window has nothing
+    /// to compare with.
     pub(super) threshold: Option<f64>,
 }
 
 impl Excess {
-    /// False if the window does not show that.
+    /// Whether the calls are below the threshold. False without calls or without a threshold.
     pub(super) fn is_below(self) -> bool {
         self.rate.calls > 0 && Some(self.rate.part()) < self.threshold
     }
@@ -64,7 +66,8 @@ impl Calls<'_> {
                     .instances
                     .get(group)
                     .and_then(|loads| loads.get(id));
-                // A window with few faults may not know its instances.
+                // A long window with few faults does not sum up its instances. The rate of the
+                // whole group is used then.
                 let Some(instance) = instance else {
                     return Excess {
                         rate: all,
@@ -94,7 +97,8 @@ impl Calls<'_> {
             };
         }
 
-        // Failures that may be usual count only beyond their earlier rate.
+        // Ambiguous failures, such as NOT_FOUND, may be normal for the service. So they count only
+        // beyond the rate that the service had earlier.
         let earlier = self.service.earlier;
         let unusual = match earlier.calls {
             0 => FAILED_PART_NORMAL_MAX,

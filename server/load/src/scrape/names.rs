@@ -9,8 +9,19 @@ use self::Peer::{Grpc, Http, Redis, Sql};
 pub struct Served {
     /// The counter of the calls.
     pub count: &'static str,
-    /// The sum of their latencies, in seconds unless its name has another unit.
+    /// The sum of the calls' latencies. It is in seconds, unless the name of the series has another
+    /// unit.
     pub sum: &'static str,
+}
+
+/// A series that gives the value of a [`Metric`].
+#[derive(Debug)]
+pub(super) struct MetricSeries {
+    pub(super) name: &'static str,
+    pub(super) metric: Metric,
+    /// Converts a value of the series to the unit of the metric, such as 1e-3 from milliseconds to
+    /// seconds.
+    pub(super) factor: f64,
 }
 
 /// A number other than the served calls.
@@ -20,9 +31,9 @@ pub enum Metric {
     Cpu,
     /// The time for which a JVM has compiled, in seconds. It is elapsed time, and no part of `Cpu`.
     Compiler,
-    /// The calls that it has made.
+    /// The calls that the instance has made.
     Outgoing(Peer),
-    /// The failed ones of these.
+    /// The calls that the instance has made and that have failed.
     Failed(Peer),
     /// The counter with this index in the plan.
     Named(usize),
@@ -46,8 +57,8 @@ pub enum Peer {
     Sql,
 }
 
-/// Of each protocol, only the first row with calls counts, because an instance can count a call in
-/// several.
+/// The known series of served calls. For each protocol, only the first row that has calls is used,
+/// because an instance can count one call in several of these series.
 #[rustfmt::skip]
 pub(super) static SERVED: [Served; 13] = [
     // Spring Boot
@@ -71,45 +82,31 @@ pub(super) static SERVED: [Served; 13] = [
     served("http_request_duration_seconds_count", "http_request_duration_seconds_sum"),
 ];
 
-/// Each series, its metric, and the factor to the unit of that. Of several series of one
-/// metric, the largest counts, because they can count the same calls.
-pub(super) static METRICS: &[(&str, Metric, f64)] = &[
-    ("process_cpu_seconds_total", Cpu, 1.0),
-    ("process_cpu_time_ns_total", Cpu, 1e-9),
-    ("jvm_compilation_time_ms_total", Compiler, 1e-3),
-    ("process_start_time_seconds", StartTime, 1.0),
-    ("process_open_fds", Files, 1.0),
-    ("process_files_open_files", Files, 1.0),
-    ("go_goroutines", Threads, 1.0),
-    ("jvm_threads_live_threads", Threads, 1.0),
-    ("process_resident_memory_bytes", Memory, 1.0),
-    ("http_client_requests_seconds_count", Outgoing(Http), 1.0),
-    (
-        "http_client_request_duration_seconds_count",
-        Outgoing(Http),
-        1.0,
-    ),
-    ("http_client_request_duration_count", Outgoing(Http), 1.0),
-    (
-        "http_client_duration_milliseconds_count",
-        Outgoing(Http),
-        1.0,
-    ),
-    (
-        "grpc_client_attempt_duration_seconds_count",
-        Outgoing(Grpc),
-        1.0,
-    ),
-    ("lettuce_seconds_count", Outgoing(Redis), 1.0),
-    // It counts borrowed connections.
-    (
-        "hikaricp_connections_usage_seconds_count",
-        Outgoing(Sql),
-        1.0,
-    ),
+/// The series of all other metrics. If an instance has several series of one metric, the largest
+/// value is used and not the sum, because the series can count the same calls.
+#[rustfmt::skip]
+pub(super) static METRICS: &[MetricSeries] = &[
+    series("process_cpu_seconds_total", Cpu, 1.0),
+    series("process_cpu_time_ns_total", Cpu, 1e-9),
+    series("jvm_compilation_time_ms_total", Compiler, 1e-3),
+    series("process_start_time_seconds", StartTime, 1.0),
+    series("process_open_fds", Files, 1.0),
+    series("process_files_open_files", Files, 1.0),
+    series("go_goroutines", Threads, 1.0),
+    series("jvm_threads_live_threads", Threads, 1.0),
+    series("process_resident_memory_bytes", Memory, 1.0),
+    series("http_client_requests_seconds_count", Outgoing(Http), 1.0),
+    series("http_client_request_duration_seconds_count", Outgoing(Http), 1.0),
+    series("http_client_request_duration_count", Outgoing(Http), 1.0),
+    series("http_client_duration_milliseconds_count", Outgoing(Http), 1.0),
+    series("grpc_client_attempt_duration_seconds_count", Outgoing(Grpc), 1.0),
+    series("lettuce_seconds_count", Outgoing(Redis), 1.0),
+    // HikariCP counts borrowed connections, not queries.
+    series("hikaricp_connections_usage_seconds_count", Outgoing(Sql), 1.0),
 ];
 
-/// The labels of calls. The first one that a series has counts.
+/// The names that exporters give to the labels of a call. From each list, the first label that a
+/// series has is used.
 pub(super) const ROUTE: &[&str] = &[
     "uri",
     "http_route",
@@ -139,6 +136,14 @@ const fn served(count: &'static str, sum: &'static str) -> Served {
     Served { count, sum }
 }
 
+const fn series(name: &'static str, metric: Metric, factor: f64) -> MetricSeries {
+    MetricSeries {
+        name,
+        metric,
+        factor,
+    }
+}
+
 impl Served {
     pub(super) fn is_grpc(&self) -> bool {
         self.count.contains("rpc_")
@@ -163,19 +168,21 @@ impl Metric {
     /// The metrics that a leak raises.
     pub const LEVELS: [Metric; 3] = [Files, Threads, Memory];
 
-    /// Whether it only grows.
+    /// Whether the metric is a counter, whose value only grows.
     pub fn is_counter(self) -> bool {
         self != StartTime && !Metric::LEVELS.contains(&self)
     }
 
-    /// The names of its series.
+    /// The names of the series that give this metric.
     pub fn series(self) -> impl Iterator<Item = &'static str> {
         METRICS
             .iter()
-            .filter_map(move |&(name, metric, _)| (metric == self).then_some(name))
+            .filter(move |series| series.metric == self)
+            .map(|series| series.name)
     }
 
-    /// Its name for people. Failed calls have that of all calls.
+    /// The name of the metric in messages. Failed calls have the same name as all outgoing calls of
+    /// their kind.
     pub fn noun(self) -> &'static str {
         match self {
             Cpu => "CPU time",

@@ -17,19 +17,23 @@ use crate::table::{Row, Sums};
 
 const BYTES_MAX: usize = 16 << 20;
 
-/// The rest of a longer line is not kept.
+/// The most bytes that are kept of one line. The rest of a longer line is dropped.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// A series with longer labels is skipped. The length of its line does not decide, because that
-/// grows with the value, and the counter would then seem to fall.
+/// A series whose labels have more bytes is skipped. The limit is not on the whole line, because a
+/// line grows with its value. A series would then vanish one day, and the counter would seem to
+/// fall.
 const LABELS_BYTES_MAX: usize = 15 << 10;
 
-/// Of each protocol. Routes that begin with a 404 get only half of these, because scanners make
-/// them.
+/// The most routes that are kept for each protocol. A route that is first seen with a 404 is
+/// admitted only up to half of this number, because scanners request any number of such routes.
 pub const ROUTES_MAX: usize = 100;
 
-/// No real counter is larger, and no sum of such values is infinite.
+/// A larger value is a bad value. No real counter is larger, and the limit keeps all sums finite.
 const VALUE_MAX: f64 = 1e19;
+
+/// The counters of the plan are told apart by their index, so their keys need no name of a series.
+const NO_SERIES_NAME: &str = "";
 
 /// The state of one scrape.
 #[derive(Debug, Default)]
@@ -41,7 +45,8 @@ pub struct Parser {
     line: Vec<u8>,
     /// The calls by the index of their row in `SERVED`.
     served: BTreeMap<usize, Scrape>,
-    /// By the name of the series too, unless the plan names it.
+    /// The sum of each metric, by the name of its series. Different series of one metric can count
+    /// the same calls, so they are kept apart.
     metrics: BTreeMap<(Metric, &'static str), f64>,
     bad_values: BTreeMap<Part, u32>,
 }
@@ -81,7 +86,7 @@ impl Parser {
     /// Ends the response.
     ///
     /// # Errors
-    /// It had no known series with a valid value.
+    /// The response had no known series with a valid value.
     pub fn finish(mut self) -> Result<Scrape, ScrapeError> {
         let line = mem::take(&mut self.line);
         self.read_line(&line);
@@ -89,9 +94,11 @@ impl Parser {
         let rows = self.served.into_values().filter(|row| row.served.is_some());
         let (grpc, http): (Vec<_>, _) =
             rows.partition(|row| row.served.is_some_and(Served::is_grpc));
-        let first =
+        // Each protocol uses its first row that has calls, or else its first row: `false` is less
+        // than `true`, and `min_by_key` returns the first of equal items.
+        let chosen =
             [http, grpc].map(|rows| rows.into_iter().min_by_key(|row| row.calls.calls() == 0));
-        let served = first.into_iter().flatten().reduce(Scrape::join);
+        let served = chosen.into_iter().flatten().reduce(Scrape::join);
         if served.is_none() && self.metrics.is_empty() {
             return Err(ScrapeError::NoMetrics);
         }
@@ -109,7 +116,8 @@ impl Parser {
     }
 
     fn read_line(&mut self, line: &[u8]) {
-        // A path with invalid UTF-8 must not hide its calls.
+        // Invalid UTF-8 is replaced, not refused, because the calls of a path with such bytes must
+        // still count.
         let line = String::from_utf8_lossy(line);
         let (name, rest) = split_name(line.trim_ascii_start());
 
@@ -131,27 +139,27 @@ impl Parser {
             }
         }
 
-        if let Some(&(name, metric, factor)) = METRICS.iter().find(|(known, ..)| *known == name)
+        if let Some(series) = METRICS.iter().find(|series| series.name == name)
             && let Some((labels, value)) = sample()
         {
-            self.add_metric(metric, name, &labels, value.map(|value| value * factor));
+            let value = value.map(|value| value * series.factor);
+            self.add_metric(series.metric, series.name, &labels, value);
         }
 
         for index in 0..self.counters.len() {
             if self.counters[index].name == name
                 && let Some((labels, value)) = sample()
             {
+                // A series with other labels adds 0, so that the counter is still known to exist.
                 let matches = self.counters[index].matches(&labels);
-                self.add(
-                    Metric::Named(index),
-                    "",
-                    if matches { value } else { Some(0.0) },
-                );
+                let value = if matches { value } else { Some(0.0) };
+                self.add(Metric::Named(index), NO_SERIES_NAME, value);
             }
         }
     }
 
-    /// `None` is a bad value.
+    /// Adds a value to the sum of a metric. `None` stands for an invalid value, which is counted in
+    /// `bad_values`.
     fn add(&mut self, metric: Metric, name: &'static str, value: Option<f64>) {
         match value {
             Some(value) => *self.metrics.entry((metric, name)).or_default() += value,
@@ -192,23 +200,20 @@ impl Parser {
     ) {
         let series = &SERVED[index];
         let scrape = self.served.entry(index).or_default();
-        let known = status(labels);
-        let status = match known {
+        let known_status = status(labels);
+        let has_label = |names: &[&str]| labels.first(names).is_some();
+        let status = match known_status {
             Some(status) => status,
-            None if labels
-                .first(STATUS)
-                .or(labels.first(&["error_type"]))
-                .is_some() =>
-            {
-                Status::ERROR
-            }
-            // Without statuses, each call would look like a success.
+            None if has_label(STATUS) || has_label(&["error_type"]) => Status::ERROR,
+            // A series without a status is skipped, because each of its calls would look like a
+            // success. The exception is a sum of latencies that never has statuses.
             None if is_count || series.has_latency_by_status() => return,
             None => Status::OK,
         };
 
-        // A series without any known status may use the label for something else.
-        if known.is_some() && is_count && value.is_some() {
+        // The series is accepted only once it has a known status. Otherwise it may use the label of
+        // the status for something else.
+        if known_status.is_some() && is_count && value.is_some() {
             scrape.served.get_or_insert(series);
         }
         scrape.has_mixed_latency = !series.has_latency_by_status();

@@ -22,11 +22,14 @@ const PATHS: [&str; 11] = [
 ];
 const PREFIXES: [&str; 2] = ["/actuator/", "/grpc.health."];
 
-/// The probes that one instance gets in a second: on routes that may hide them, and on the others.
+/// The probes that one instance may get in a second on the routes that can hide probes: `/` and
+/// "other".
 const UNNAMED_PER_SECOND: f64 = 2.0;
+/// The probes that one instance may get in a second on all other routes.
 const NAMED_PER_SECOND: f64 = 0.2;
 
-/// `named` has the paths that the instance names. A probe of `/` shares its route with users.
+/// Whether a route is that of a health check or a scrape. `named` has the paths that the instance
+/// names. `/` never counts, because users call that route too.
 pub(super) fn is_probe(route: &str, named: &[String]) -> bool {
     let matches = |route: &str| {
         PATHS.contains(&route)

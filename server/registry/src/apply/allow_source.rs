@@ -34,12 +34,14 @@ impl Registry {
             change,
         } = asked;
 
-        if self.allowed_in(service).contains(from) != *deny {
+        // There is nothing to do if the namespace is already allowed or denied as requested.
+        let is_allowed = self.allowed_in(service).contains(from);
+        if is_allowed != *deny {
             return Ok(unchanged());
         }
 
         if !deny {
-            self.decide_allowed(service, from, false)?;
+            self.decide_allowed(service, from, *deny)?;
             let what = format!("allow {from} in service {service}");
             return Ok(self.conclude(at, what, change, Vec::new()));
         }
@@ -49,7 +51,7 @@ impl Registry {
         let what = format!("the instances of {from}");
         let removals = plan_removals(self.service(service).into_iter(), &what, change, leaves)?;
 
-        self.decide_allowed(service, from, true)?;
+        self.decide_allowed(service, from, *deny)?;
         let what = format!("deny {from} in service {service}");
         Ok(self.conclude(at, what, change, removals))
     }
@@ -76,6 +78,8 @@ impl Registry {
             change,
         } = asked;
 
+        // A repeated request may find the source gone because its first attempt has removed it.
+        // That is not an error.
         if !self.sources().contains(source) && self.cluster_request(change).is_none() {
             return Err(Missing::Source(source.clone()).into());
         }

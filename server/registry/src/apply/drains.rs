@@ -74,9 +74,9 @@ impl Service {
         Ok(())
     }
 
-    /// Applies the drain of its id to an instance that registers. Ends the drain if the instance
-    /// has another group: a new release must not start without calls because the old one was
-    /// drained.
+    /// If an instance registers with a drained id, drains the instance. Ends the drain instead if
+    /// the instance has another group: a new release must not start without calls because the old
+    /// one was drained.
     pub(crate) fn inherit_drain(&mut self, instance: &mut Instance, at_ms: u64) {
         let Some(drain) = self.drains.get(&instance.id) else {
             return;
@@ -100,9 +100,9 @@ impl Service {
 }
 
 impl Registry {
-    /// The command that ends a drain whose time is over. It is refused if an operator drains the
-    /// instance again after this state. So call it on the state in which the drain was found to be
-    /// over.
+    /// The command that ends a drain whose time is over. The command is refused if an operator
+    /// drains the instance again after the current revision. That protects a new drain only if this
+    /// function is called on the same state in which the old drain was found to be over.
     pub fn undrain(
         &self,
         service: ServiceName,

@@ -11,8 +11,8 @@ use crate::model::service::Service;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// The outcome that `command` would have now. Its revision is that of the newest change so far.
-    /// Revisions that do not exist yet are 0.
+    /// The outcome that `command` would have now. The outcome has the revision of the newest change
+    /// so far. Revisions that do not exist yet are 0.
     ///
     /// # Errors
     /// The rejection that the command would get.
@@ -95,7 +95,7 @@ impl Registry {
     }
 }
 
-/// Removes the invented revision from the answer of a dry run.
+/// Removes the revision `planned` from the answer of a dry run, because no log entry has it.
 fn hide_planned_revision(routed: &mut Routed, planned: Revision, latest: Revision) {
     if routed.revision != planned {
         return;

@@ -29,6 +29,7 @@ impl Registry {
 
         let mut result = ExpiryResult::default();
         let mut events = Vec::new();
+        // A deposed leader may have missed keepalives, so all its decisions count as stale.
         if asked.term == at.term {
             result.suspected = self.suspect(at, asked, &mut events);
             result.revived = self.revive(at, asked, &mut events);
@@ -43,6 +44,8 @@ impl Registry {
         })
     }
 
+    /// Marks instances as SUSPECT, and removes those whose address another process has taken.
+    /// Returns the number of marked instances.
     fn suspect(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let since = at.revision();
         let mut suspected = 0;
@@ -75,6 +78,7 @@ impl Registry {
         suspected
     }
 
+    /// Ends the suspicion of instances whose keepalives have returned. Returns their number.
     fn revive(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let mut revived = 0;
         for key in &asked.revive {
@@ -90,6 +94,8 @@ impl Registry {
         revived
     }
 
+    /// Removes the instances that have been SUSPECT without a break since the revision that the
+    /// leader saw. Returns their number.
     fn expire(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let mut by_service: BTreeMap<&ServiceName, Vec<&InstanceId>> = BTreeMap::new();
         for expiry in &asked.expire {
@@ -113,6 +119,8 @@ impl Registry {
         expired
     }
 
+    /// Marks an instance as SUSPECT if `suspect` is true, and otherwise removes the mark. Returns
+    /// whether its service exists.
     fn set_suspect(
         &mut self,
         at: Position,

@@ -23,6 +23,8 @@ impl Registry {
         let known = asked.services.iter().filter_map(|name| self.service(name));
         for service in known {
             let instances = service.instances().len();
+            // A service that has changed since the request started may have had instances
+            // meanwhile.
             let is_newer = started.is_some_and(|started| service.revision() > started);
             if instances > 0 || is_newer {
                 return Err(Rejection::InUse {

@@ -45,6 +45,7 @@ impl Registry {
             .service_mut(&asked.service)
             .ok_or_else(|| Missing::Service(asked.service.clone()))?;
 
+        // A drain can outlast its instance, so an undrain does not need a registered instance.
         let ends_drain = asked.adjustment == Adjustment::Undrain && service.drains.contains_key(id);
         if service.instance(id).is_none() && !ends_drain {
             return Err(Rejection::NotFound(Missing::Instance {
@@ -76,6 +77,7 @@ impl Registry {
 }
 
 impl Service {
+    /// Applies an adjustment, and records it in the history. Returns no events if nothing changes.
     fn adjust(&mut self, at: Revision, asked: &AdjustInstance) -> Result<Vec<Event>, Rejection> {
         let id = &asked.instance;
         let mut what = id.to_string();
@@ -130,7 +132,8 @@ fn warn(service: &Service, instance: &Instance) -> Vec<Notice> {
         .map(|route| service.destination(route, &tallies).groups)
         .unwrap_or_default();
     if carrying.is_empty() {
-        let (name, id) = (service.name(), instance.id());
+        let name = service.name();
+        let id = instance.id();
         let text = format!("no instance of {name} is ready: all its calls fail");
         let undrain = NextStep::new("To end a drain", Verb::Undrain);
         return vec![Notice::new(text, undrain.service(name).target(id))];

@@ -30,6 +30,14 @@ use crate::model::validation_error::Invalid;
 /// The number of instances on each side of a new one that are compared with it.
 const NEIGHBOURS_COMPARED: usize = 8;
 
+/// How many new instances at one address are checked for taking it from earlier registrations.
+///
+/// An earlier instance keeps its address only against its own process. With a process id, all new
+/// instances have the same process, so the first of them finds all earlier instances that lose the
+/// address. Without a process id, the instance id stands for the process. The first new instance
+/// then misses those with its own id, and the second, which has another id, finds them.
+const TAKERS_PER_ADDRESS_MAX: usize = 2;
+
 impl Registry {
     /// Registers an instance, and `others` with the same attributes.
     pub(crate) fn register(
@@ -80,6 +88,8 @@ impl Registry {
         events.extend(changed);
         events.extend(trusted.into_iter().map(|key| Event::AddressReused { key }));
 
+        // A SUSPECT instance whose address was taken is removed at once. The removal can announce a
+        // service again, but a command creates only one new view of each service.
         if !suspect.is_empty() {
             events.extend(self.remove_reused(at, asked.at_ms, &suspect));
             events = announce_once(events);
@@ -105,15 +115,13 @@ impl Registry {
         let mut all_suspect = Vec::new();
         let mut all_trusted = Vec::new();
         for instance in instances {
+            // Without a counter, no instance was at this address before, so none can lose it.
             let Some(count) = takers.get_mut(instance.address()) else {
                 continue;
             };
 
-            // All instances of the command have one process, so they take an address from the same
-            // instances. Without a process id, only equal ids have one process. So two instances
-            // are enough at each address.
             *count += 1;
-            if *count <= 2 {
+            if *count <= TAKERS_PER_ADDRESS_MAX {
                 let (suspect, trusted) = self.lose_address_to(service, instance);
                 all_suspect.extend(suspect);
                 all_trusted.extend(trusted);
@@ -128,16 +136,18 @@ impl Registry {
         asked: &SetStatus,
     ) -> Result<Done, Rejection> {
         let key = &asked.lease;
-        let held = self.leased_instance(key).ok_or_else(|| Missing::Lease {
+        let reporter = self.leased_instance(key).ok_or_else(|| Missing::Lease {
             service: key.service.clone(),
             instance: key.instance.clone(),
             lease: key.lease,
         })?;
 
-        // A replica that hung may deliver an earlier report late.
+        // A replica that hung may deliver an earlier report late. Such a report must not replace a
+        // newer one, so its sequence number decides. The number 0 means that the order is unknown,
+        // and then only the status can be compared.
         let unchanged = match asked.sequence {
-            0 => held.declared_status == asked.status,
-            sequence => sequence <= held.status_sequence,
+            0 => reporter.declared_status == asked.status,
+            sequence => sequence <= reporter.status_sequence,
         };
 
         let mut events = Vec::new();
@@ -170,6 +180,7 @@ impl Registry {
             });
         }
 
+        // An exit code means that the program has ended by itself, which a rollout counts.
         if asked.exit_code.is_some() {
             let exit = Exit {
                 at_ms: asked.at_ms,
@@ -257,7 +268,8 @@ impl Registry {
         }
 
         let Some(service) = self.service(&asked.service) else {
-            return self.check_room_for_service().map(|()| None);
+            self.check_room_for_service()?;
+            return Ok(None);
         };
 
         let ids: Vec<&InstanceId> = ids.into_iter().collect();
@@ -294,20 +306,23 @@ impl Registry {
     ) -> Result<BTreeMap<Address, usize>, Rejection> {
         let first = (&asked.instance.address, &asked.instance.id);
         let others = others.iter().map(|other| (&other.address, &other.id));
-        let mut new: Vec<(&Address, &InstanceId)> = iter::once(first).chain(others).collect();
-        new.sort_unstable();
+        let mut new_instances: Vec<(&Address, &InstanceId)> =
+            iter::once(first).chain(others).collect();
+        new_instances.sort_unstable();
 
         let mut shared = BTreeMap::new();
-        for new in new.chunk_by(|(one, _), (other, _)| one == other) {
-            let (address, _) = new[0];
-            let mut count = new.len();
+        for at_address in new_instances.chunk_by(|(left, _), (right, _)| left == right) {
+            let (address, _) = at_address[0];
+            let mut count = at_address.len();
             if self.addresses().contains(address) {
-                let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
-                let is_other = |(service, instance): &(&ServiceName, &Arc<Instance>)| {
+                // An instance whose id registers here again is replaced, so it must not count
+                // twice.
+                let stays = |(service, instance): &(&ServiceName, &Arc<Instance>)| {
                     **service == asked.service
-                        && new.binary_search(&(address, instance.id())).is_err()
+                        && at_address.binary_search(&(address, instance.id())).is_err()
                 };
-                count += registered.filter(is_other).count();
+                let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
+                count += registered.filter(stays).count();
                 shared.insert(address.clone(), 0);
             }
 
@@ -347,9 +362,9 @@ fn settle_route(
     instances: &[Arc<Instance>],
 ) {
     let known = asked.known_route.as_deref();
-    let older = known.and_then(|known| service.older_guess(known));
+    let older_guess = known.and_then(|known| service.older_guess(known));
 
-    match older.as_ref().or(known) {
+    match older_guess.as_ref().or(known) {
         Some(known) if takes_effect(service, asked.at_ms, known) => {
             recover(service, at, asked.at_ms, known);
         }
@@ -409,8 +424,9 @@ fn insert_instance(
     instance
 }
 
-/// Gives all traffic to the group of an instance, if it is READY and the service has no route. A
-/// release that never becomes ready must not make the next one dark.
+/// Gives all traffic to the group of an instance, if the instance is READY and the service has no
+/// route. A mere registration is not enough: a release that never becomes ready would hold the
+/// route, and the next release would start as a dark group and get no calls.
 pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64) {
     if service.route.is_some() {
         return;
@@ -442,8 +458,8 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
 }
 
 impl Service {
-    /// Returns the attributes of a new instance. They share memory with instances near it in the
-    /// list.
+    /// Returns the attributes of a new instance. To save memory, they share as much as possible
+    /// with the attributes of one of its neighbours in the order of ids.
     pub(super) fn share(&self, id: &InstanceId, attributes: SharedAttributes) -> Attributes {
         let position = self
             .instances

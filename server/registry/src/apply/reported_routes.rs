@@ -31,19 +31,21 @@ use crate::model::service::{NewRoute, Service};
 /// All instances of a lost cluster register again as soon as they reach the new one.
 const REPORTS_WITHIN_MS: u64 = 10 * 60 * 1_000;
 
-/// Whether a reported route becomes the route of the service. This is so if the
-/// service has no route, a route from a later first registration, or a route
-/// from an older report of the same cluster. `at_ms` is the time of the report.
+/// Whether a reported route becomes the route of the service. It does if the service has no route,
+/// a route from a later first registration, or a route from an older report of the same cluster.
+/// `at_ms` is the time of the report.
 pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
     let only_change = match service.history.len() {
         1 => service.history.back(),
         _ => None,
     };
 
-    // The clocks of two replicas may differ, so a report can be older than the change.
+    // Reports count only for a short time. The clocks of two replicas may differ, so a report can
+    // seem older than the change, and the difference is taken in both directions.
     if only_change.is_some_and(|first| at_ms.abs_diff(first.at_ms) > REPORTS_WITHIN_MS) {
         return false;
     }
+    // A report replaces neither a route that an operator has confirmed nor one from a snapshot.
     if service.is_confirmed || service.known_route.is_some() {
         return false;
     }
@@ -64,11 +66,14 @@ fn replaces_first_route(known: &KnownRoute, first: &RouteChange) -> bool {
             revision,
             first_registration_at_ms,
         } => match (first_registration_at_ms, known.first_registration_at_ms) {
+            // Both routes come from first registrations, and the earlier registration wins.
             (Some(current), Some(reported)) => {
                 reported < current || (reported == current && known.is_guess())
             }
+            // A route that was changed after its first registration wins against one that was not.
             (Some(_), None) => true,
             (None, Some(_)) => false,
+            // The newer route wins, but revisions can be compared only within one cluster.
             (None, None) => cluster == known.cluster && revision < known.revision,
         },
         _ => false,
@@ -101,7 +106,8 @@ pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &K
         at_ms,
         ..Change::default()
     };
-    // Each report would otherwise extend the time for the next one.
+    // Reports are accepted for a fixed time after the first change in the history. The recovered
+    // route keeps the earlier time, because otherwise each report would extend that period.
     if let Some(first) = service.history.back() {
         change.at_ms = change.at_ms.min(first.at_ms);
     }
@@ -175,7 +181,7 @@ pub(crate) fn was_recovered_from(service: &Service, at_ms: u64, known: &KnownRou
 
 impl KnownRoute {
     /// The route for an instance that cannot report one: its own group gets all calls. Of several
-    /// guesses, that of the oldest process wins. `since_ms` is its start.
+    /// guesses, the guess of the oldest process wins. `since_ms` is the start of the process.
     pub fn guess(group: GroupName, since_ms: u64) -> KnownRoute {
         let route = Route::whole(group, RoutePolicy::default());
         KnownRoute {
@@ -193,14 +199,16 @@ impl KnownRoute {
         }
     }
 
+    /// Whether [`Self::guess`] has created this route. No cluster has sent it, so its cluster is 0.
     fn is_guess(&self) -> bool {
         self.cluster == 0 && self.first_registration_at_ms.is_some()
     }
 }
 
 impl Service {
-    /// The current guess, if it wins against the guess `known` of another group. It is then stored
-    /// again, so that [`Service::is_route_guessed`] sees that group.
+    /// The guess that is the current route, if it wins against the guess `known` of another group.
+    /// The caller then recovers the current guess again at the new revision, so that the other
+    /// group is not newer than the route and [`Service::is_route_guessed`] sees it.
     pub(crate) fn older_guess(&self, known: &KnownRoute) -> Option<KnownRoute> {
         let since_ms = self.guessed_since_ms()?;
         let weights = &self.route()?.weights;
@@ -216,6 +224,7 @@ impl Service {
         Some(KnownRoute::guess(group.clone(), since_ms))
     }
 
+    /// If the current route is a guess, the start of the process for which it was guessed.
     fn guessed_since_ms(&self) -> Option<u64> {
         match self.history.back()?.kind {
             ChangeKind::Recovered {

@@ -22,8 +22,8 @@ impl Registry {
         let verb = if asked.restore { "restore" } else { "revoke" };
         let what = match asked.identities.as_slice() {
             [identity] => format!("{verb} {identity}"),
-            all @ [first, .., last] => {
-                format!("{verb} {} identities, {first} to {last}", all.len())
+            identities @ [first, .., last] => {
+                format!("{verb} {} identities, {first} to {last}", identities.len())
             }
             [] => format!("{verb} no identity"),
         };
@@ -40,6 +40,8 @@ impl Registry {
             change,
         } = asked;
 
+        // A revocation affects only identities that are not revoked, and a restore only revoked
+        // ones.
         let is_affected =
             |identity: &&Identity| self.cluster.revoked.contains_key(*identity) == *restore;
         let identities: BTreeSet<&Identity> = identities.iter().filter(is_affected).collect();
@@ -90,9 +92,10 @@ impl Registry {
         Event::ClusterChanged(record)
     }
 
-    /// Checks identities that are not revoked yet. If the list is full, returns the entries to
-    /// replace: the newest ones by operators that are revoked. Otherwise a thief could fill the
-    /// list, and could not be revoked.
+    /// Checks the revocation of identities that are not revoked yet. If the list of revoked
+    /// identities is full, returns the entries to replace: the newest ones whose authors are
+    /// revoked, or are being revoked now. Otherwise a thief with an operator's certificate could
+    /// fill the list, and could then not be revoked.
     fn check_revocation(
         &self,
         identities: &BTreeSet<&Identity>,
@@ -162,7 +165,7 @@ impl Registry {
     }
 }
 
-/// Whether `name` is this identity, or one of its DNS names.
+/// Whether `name` is `identity` itself, or one of its DNS names.
 fn has_name(identity: &Identity, name: &Identity) -> bool {
     identity.names().any(|own_name| own_name == name.as_str())
 }

@@ -19,7 +19,6 @@ use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::rejection::{NoWayBack, Rejection, TooFewReady};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, shares};
-use crate::model::service::rollback_point::LastRaise;
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 
@@ -39,8 +38,9 @@ impl Registry {
     /// The groups of a service whose rollback would be accepted and would change something. The
     /// only release of a service is not among them, and neither is one that a newer one replaces.
     ///
-    /// Each has the group that could not carry its calls then, if there is one. As in a rollout,
-    /// three quarters of the needed capacity are enough.
+    /// The value for each group names another group that would be too small for its calls after
+    /// the rollback, if there is one. As in a rollout, three quarters of the needed capacity are
+    /// enough.
     pub fn revocable_groups(&self, name: &ServiceName) -> BTreeMap<GroupName, Option<TooFewReady>> {
         let mut revocable = BTreeMap::new();
         let Ok((service, current)) = self.current(name, None) else {
@@ -94,18 +94,18 @@ pub(crate) fn plan(
     };
 
     let mut rolled_back = Vec::new();
-    let mut named = None;
+    let mut named_group = None;
     let mut earlier = match &asked.undo {
         Undo::Group(group) => {
             rolled_back = to_take_back(service, group.as_ref());
-            named = group.as_ref();
-            if named.is_none() {
+            named_group = group.as_ref();
+            if named_group.is_none() {
                 check_no_newer_rule(service, current, &rolled_back)?;
             }
 
-            let has_rules = named.is_some_and(|name| current.rules.names(name));
-            match already_undone(service, current, named) {
-                None => without_group(service, current, named, force)?,
+            let has_rules = named_group.is_some_and(|name| current.rules.names(name));
+            match already_undone(service, current, named_group) {
+                None => without_group(service, current, named_group, force)?,
                 Some(notice) if rolled_back.is_empty() && !has_rules => {
                     return Ok(Planned {
                         new: None,
@@ -113,6 +113,7 @@ pub(crate) fn plan(
                         warnings: [vec![notice], shortages(current, Some(1))].concat(),
                     });
                 }
+                // The group has no weight, but it must still be marked or lose its rules.
                 Some(_) => same_weights(service, current, &rolled_back),
             }
         }
@@ -121,6 +122,7 @@ pub(crate) fn plan(
     };
 
     let route = earlier.route;
+    // Without `force`, the new weights must not leave the calls without any instance.
     let has_destination =
         takes_calls(&route, &tallies) || fails_over(service, &route, &rolled_back);
     if !force && route.weights != current.weights && !has_destination {
@@ -130,12 +132,14 @@ pub(crate) fn plan(
     // If the route stays, no group gains calls, so one ready instance is enough for each.
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
+    // If callers have instances to use but none is READY, all of those are SUSPECT.
     if takes_calls(&route, &tallies) && check_ready(service, current, &route, &rolled_back).is_err()
     {
         earlier.warnings.push(suspect_warning(service, &route));
     }
 
-    let stays = |name: &GroupName| Some(name) != named && !rolled_back.contains(name);
+    // A group that is taken back also loses its rules, which would still send calls to it.
+    let stays = |name: &GroupName| Some(name) != named_group && !rolled_back.contains(name);
     let route = Arc::new(route.keep_rules(stays));
     Ok(Planned {
         new: Some(NewRoute {
@@ -164,14 +168,15 @@ fn suspect_warning(service: &Service, route: &Route) -> Notice {
 /// The groups that the rollback of `group` marks as rolled back.
 ///
 /// A dark group is marked although it has no weight: a deploy script may be about to raise it. A
-/// standby group is not. An operator may name it by mistake as the release to return to, and it
-/// must stay available for that.
+/// standby group is not marked. An operator may name it by mistake as the release to return to, and
+/// it must stay available for that.
 fn to_take_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
-    let last = service
-        .last_raise
-        .as_ref()
-        .filter(|last| group.is_none() && !last.is_return);
-    let raised = last.into_iter().flat_map(|last| last.change.raised());
+    // Without a group, the rollback means the groups of the last raise, unless that was a return.
+    let last_raise = match group {
+        Some(_) => None,
+        None => service.last_raise.as_ref().filter(|last| !last.is_return),
+    };
+    let raised = last_raise.into_iter().flat_map(|last| last.change.raised());
     let can_be_marked = |name: &&GroupName| {
         let state = service.group_state(name);
         matches!(state, Some(GroupState::Active | GroupState::Dark))
@@ -211,13 +216,15 @@ fn check_no_newer_rule(
     taken: &[GroupName],
 ) -> Result<(), Rejection> {
     let last = service.last_raise.as_ref();
-    let is_newer = |name: &&GroupName| {
+    let has_newer_rule = |name: &&GroupName| {
+        // A rule is older than the last raise if the route of that raise had it already.
+        let had_rule_at_raise = last
+            .is_some_and(|last| last.undone_by.is_none() && last.change.after.rules.names(name));
         service.group_state(name) == Some(GroupState::Dark)
             && !taken.contains(name)
-            && last
-                .is_none_or(|last| last.undone_by.is_some() || !last.change.after.rules.names(name))
+            && !had_rule_at_raise
     };
-    let Some(group) = current.rules.groups().find(is_newer) else {
+    let Some(group) = current.rules.groups().find(has_newer_rule) else {
         return Ok(());
     };
 
@@ -239,33 +246,29 @@ fn check_no_newer_rule(
 
 /// The warning that the group to take back has no traffic, and since when.
 fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>) -> Option<Notice> {
-    let last = service.last_raise.as_ref();
-    let (groups, by) = match group {
+    let (groups, undone_by) = match group {
         None => {
-            let last = last?;
-            (list(last.change.raised()), Some(last.undone_by.as_ref()?))
+            let last = service.last_raise.as_ref()?;
+            let undone_by = last.undone_by.as_ref()?;
+            (list(last.change.raised()), Some(undone_by))
         }
         Some(group) if current.weights.get(group) > 0 => return None,
         Some(group) => {
-            let is_last = |last: &&LastRaise| last.change.raised().any(|name| name == group);
-            let emptied = |change: &&Arc<RouteChange>| change.emptied().any(|name| name == group);
-            let known = service.group(group);
-            let by = known
-                .and_then(|group| group.rolled_back_by.as_ref())
-                .or_else(|| last.filter(is_last)?.undone_by.as_ref())
-                .or_else(|| service.history().find(emptied));
-            if by.is_none() && known.is_none() {
+            let undone_by = change_that_emptied(service, group);
+            // The service has no trace of this group. The caller reports it as unknown.
+            if undone_by.is_none() && service.group(group).is_none() {
                 return None;
             }
-            (group.to_string(), by)
+            (group.to_string(), undone_by)
         }
     };
 
-    let since = by.map_or_else(String::new, |by| format!(" since {by}"));
+    let since = undone_by.map_or_else(String::new, |change| format!(" since {change}"));
     let name = service.name();
     let state = group.and_then(|group| service.group_state(group));
 
-    // After a repeated command, the other groups are the good releases.
+    // If the group is rolled back already, the operator has repeated the command. The groups that
+    // have weight now are then the good releases, so their rollback is not suggested.
     let mut next_steps = match state {
         Some(GroupState::RolledBack) => Vec::new(),
         _ => rollbacks(service, current, false),
@@ -284,6 +287,31 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
         shares(&current.weights)
     );
     Some(Notice { text, next_steps })
+}
+
+/// The change that took the calls from a group: its rollback, or else the change that undid its
+/// raise, or else the newest change in the history that left it without weight.
+fn change_that_emptied<'a>(
+    service: &'a Service,
+    group: &GroupName,
+) -> Option<&'a Arc<RouteChange>> {
+    let rollback = service
+        .group(group)
+        .and_then(|known| known.rolled_back_by.as_ref());
+    if rollback.is_some() {
+        return rollback;
+    }
+
+    if let Some(last) = &service.last_raise
+        && last.undone_by.is_some()
+        && last.change.raised().any(|name| name == group)
+    {
+        return last.undone_by.as_ref();
+    }
+
+    service
+        .history()
+        .find(|change| change.emptied().any(|name| name == group))
 }
 
 /// The route in which a group, or the groups of the last raise, have no weight.
@@ -319,10 +347,12 @@ fn without_group(
 
 // === what to do instead ===
 
+/// The refusal of a rollback, with the commands that an operator may use instead.
 fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection {
     let mut choices = match why {
         NoWayBack::NewerRelease { .. } | NoWayBack::NoneReady { .. } => Vec::new(),
-        // After a return, the older release may be the bad one too.
+        // After a return, the older release may be the bad one too. So the choices include forced
+        // rollbacks, which give calls to the newer release.
         NoWayBack::Returned { .. } => rollbacks(service, current, true),
         _ => rollbacks(service, current, false),
     };
@@ -436,6 +466,7 @@ fn none_ready(service: &Service, current: &Route, new: &Route) -> Rejection {
     no_way_back(service, current, why)
 }
 
+/// The groups that have weight in a route.
 fn groups(route: &Route) -> Vec<GroupName> {
     route.weights.iter().map(|(name, _)| name.clone()).collect()
 }

@@ -40,7 +40,8 @@ impl Registry {
     /// The reason for which the move would be refused.
     pub fn check_step(&self, rollout: &Rollout, step: u32) -> Result<(), Finding> {
         self.check_capacity(rollout, step)?;
-        // A canary can have more calls than its first step gives it. Then the controls gain weight.
+        // A canary can have more calls than its first step gives it. The controls then gain weight
+        // in that step, and the plan of the weights is refused if they are too small for it.
         self.check_weights(rollout, step)
             .map_err(|refusal| Finding::new(Cause::ControlTooSmall, refusal.to_string()))
     }
@@ -55,8 +56,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Checks that the leader can roll back all canaries of a rollout now. Unlike a person, it does
-    /// not give calls to a control whose instances are all SUSPECT.
+    /// Checks that the leader can roll back all canaries of a rollout now. Unlike an operator, the
+    /// leader does not give calls to a control whose instances are all SUSPECT.
     ///
     /// # Errors
     /// A control has no ready instance, or is gone.
@@ -74,7 +75,7 @@ impl Registry {
     /// Checks that a rollout can step back. Returns the step to which that leads.
     ///
     /// # Errors
-    /// There is none, or a control has too little ready capacity for it.
+    /// There is no step to go back to, or a control has too little ready capacity for that step.
     pub fn check_step_back(&self, rollout: &Rollout) -> Result<u32, Rejection> {
         let is_allowed =
             rollout.is_live() || (rollout.can_step_back && self.keeps_controls(rollout));
@@ -122,6 +123,8 @@ impl Registry {
             .map(|canary| self.plan_share(canary, share, change))
             .collect::<Result<_, _>>()?;
 
+        // This is the first step. The controls still have all their calls, so their capacity now is
+        // what later steps compare with.
         if rollout.step.is_none() {
             for canary in &mut rollout.canaries {
                 canary.control_capacity = self.control_capacity(canary);
@@ -188,6 +191,7 @@ impl Registry {
         done
     }
 
+    /// Adds the state of a rollout to the history of each of its services.
     fn note_state(&mut self, at: Position, rollout: &Rollout, change: &Change) -> Vec<Event> {
         let note = |canary: &Canary| {
             let service = self.service_mut(&canary.service)?;
@@ -208,6 +212,7 @@ impl Registry {
         })
     }
 
+    /// Stores a rollout at a new revision, with the notifications about its change.
     fn store(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
         rollout.revision = at.revision();
         rollout.notify(self.rollouts.get(rollout.id).map(Arc::as_ref));
@@ -217,7 +222,8 @@ impl Registry {
         rollout
     }
 
-    /// A canary is newer than its controls, also if it was shipped before them.
+    /// Gives a canary the highest release number of its service. A canary counts as newer than its
+    /// controls, also if it was shipped before them.
     fn make_newest(&mut self, canary: &Canary) {
         if let Some(service) = self.service_mut(&canary.service) {
             let number = service.next_release_number();
@@ -227,6 +233,7 @@ impl Registry {
         }
     }
 
+    /// Plans the weights that give a canary `share`, in parts per 10,000.
     fn plan_share(
         &self,
         canary: &Canary,
@@ -237,13 +244,15 @@ impl Registry {
         let group = canary.group.clone();
         let target = match share {
             WHOLE => Target::SwitchTo(group),
-            // The controls have no weights to scale. They get those of a rollback.
+            // The canary has all calls, so the controls have no weights that could be scaled. They
+            // share the rest in the proportion that a rollback would give them.
             _ if current.weights.only() == Some(&group) => {
                 let earlier = self.plan_roll_back(canary, false)?.new;
                 let share = BasisPoints::new(share)?;
-                let weights =
-                    earlier.and_then(|earlier| earlier.route.weights.with_share(&group, share));
-                Target::Weights(weights.ok_or(RolloutRefusal::Changed)?)
+                let weights = earlier
+                    .and_then(|earlier| earlier.route.weights.with_share(&group, share))
+                    .ok_or(RolloutRefusal::Changed)?;
+                Target::Weights(weights)
             }
             _ => {
                 let share = Share::BasisPoints(BasisPoints::new(share)?);
@@ -260,7 +269,9 @@ impl Registry {
             rules: None,
         };
 
-        // The start has checked earlier rollbacks of the group. A later one ends the rollout.
+        // A shift refuses a group that was rolled back, unless it is a retry. That check is not
+        // needed here: the start of the rollout has checked earlier rollbacks of the group, and a
+        // later rollback ends the rollout.
         let change = Change {
             retry: true,
             ..change.clone()
@@ -268,6 +279,7 @@ impl Registry {
         shift::plan(service, current, &asked, &change)
     }
 
+    /// Plans the rollback of one canary.
     fn plan_roll_back(&self, canary: &Canary, force: bool) -> Result<Planned, Rejection> {
         let asked = RollbackTarget {
             service: canary.service.clone(),
@@ -278,7 +290,7 @@ impl Registry {
             Ok((service, current)) if service.group(&canary.group).is_some() => {
                 rollback::plan(service, current, &asked, force)
             }
-            // A group that is gone has no calls.
+            // A group that is gone has no calls, so there is nothing to take back.
             _ => Ok(Planned::default()),
         }
     }
@@ -303,6 +315,7 @@ impl Registry {
         done
     }
 
+    /// The result of a command that changes no route.
     fn no_change(&mut self, at: Position) -> Done<Routed> {
         self.commit(at, &[], Vec::new(), &Change::default())
     }
@@ -320,9 +333,11 @@ impl Registry {
 }
 
 impl Rollout {
+    /// Sets a new state, and clears the fields that applied only to the old one.
     fn enter(&mut self, state: State, finding: Finding, change: &Change) {
         if self.state == State::Done {
-            // Its canaries had all calls.
+            // The canaries had all calls, which is the position after the last step. `step` must
+            // record that, because the state will no longer show it.
             self.step = Some(self.plan.steps.len() as u32);
         }
 

@@ -36,34 +36,45 @@ impl Registry {
             Ok(Outcome::Shifted(registry.repeated(&names, earlier)))
         };
 
-        self.answer_once(at, change, &request, repeat, |registry| {
-            let mut plans = Vec::with_capacity(names.len());
-            let mut restored = Vec::new();
-            for asked in &asked.shifts {
-                let (service, current) = registry.current(&asked.service, asked.expected)?;
-                registry.check_shift_in_rollout(asked)?;
+        let carry_out = |registry: &mut Self| registry.carry_out_shift(at, asked, &names);
+        self.answer_once(at, change, &request, repeat, carry_out)
+    }
 
-                // A retry ends the teardown of the groups that get weight, if that is possible.
-                let returned = if change.retry {
-                    service.without_teardown(&shift::named_groups(&asked.target))
-                } else {
-                    None
-                };
-                let service = returned.as_ref().unwrap_or(service);
-                plans.push(shift::plan(service, current, asked, change)?);
-                restored.extend(returned);
-            }
+    /// Plans a shift of all its services, and applies it only if each plan is accepted.
+    fn carry_out_shift(
+        &mut self,
+        at: Position,
+        asked: &Shift,
+        names: &[&ServiceName],
+    ) -> Result<Done, Rejection> {
+        let change = &asked.change;
+        let mut plans = Vec::with_capacity(names.len());
+        let mut restored = Vec::new();
+        for service_shift in &asked.shifts {
+            let (service, current) =
+                self.current(&service_shift.service, service_shift.expected)?;
+            self.check_shift_in_rollout(service_shift)?;
 
-            for service in restored {
-                registry
-                    .services
-                    .insert(service.name().clone(), Arc::new(service));
-            }
+            // A retry ends the teardown of the groups that get weight, if that is possible.
+            let without_teardown = if change.retry {
+                service.without_teardown(&shift::named_groups(&service_shift.target))
+            } else {
+                None
+            };
+            let service = without_teardown.as_ref().unwrap_or(service);
+            plans.push(shift::plan(service, current, service_shift, change)?);
+            restored.extend(without_teardown);
+        }
 
-            let mut done = registry.commit(at, &names, plans, change);
-            registry.end_switched(at, asked, &mut done);
-            Ok(done.map(Outcome::Shifted))
-        })
+        // The services are replaced only now, because a refused plan must change nothing.
+        for service in restored {
+            self.services
+                .insert(service.name().clone(), Arc::new(service));
+        }
+
+        let mut done = self.commit(at, names, plans, change);
+        self.end_switched(at, asked, &mut done);
+        Ok(done.map(Outcome::Shifted))
     }
 
     pub(crate) fn rollback(&mut self, at: Position, asked: &Rollback) -> Result<Done, Rejection> {
@@ -81,24 +92,34 @@ impl Registry {
             Ok(Outcome::RolledBack(registry.repeated(&names, earlier)))
         };
 
-        self.answer_once(at, change, &request, repeat, |registry| {
-            let mut plans = Vec::with_capacity(names.len());
-            for asked in &asked.targets {
-                let (service, current) = registry.current(&asked.service, asked.expected)?;
-                let asked = registry.rollback_target(asked);
-                let plan = rollback::plan(service, current, &asked, change.force)?;
-                if !change.force
-                    && let Some(new) = &plan.new
-                {
-                    registry.check_rollback_in_rollout(service, &new.route)?;
-                }
-                plans.push(plan);
-            }
+        let carry_out = |registry: &mut Self| registry.carry_out_rollback(at, asked, &names);
+        self.answer_once(at, change, &request, repeat, carry_out)
+    }
 
-            let mut done = registry.commit(at, &names, plans, change);
-            registry.end_rolled_back(at, asked, &mut done);
-            Ok(done.map(Outcome::RolledBack))
-        })
+    /// Plans a rollback of all its services, and applies it only if each plan is accepted.
+    fn carry_out_rollback(
+        &mut self,
+        at: Position,
+        asked: &Rollback,
+        names: &[&ServiceName],
+    ) -> Result<Done, Rejection> {
+        let change = &asked.change;
+        let mut plans = Vec::with_capacity(names.len());
+        for target in &asked.targets {
+            let (service, current) = self.current(&target.service, target.expected)?;
+            let target = self.rollback_target(target);
+            let plan = rollback::plan(service, current, &target, change.force)?;
+            if !change.force
+                && let Some(new) = &plan.new
+            {
+                self.check_rollback_in_rollout(service, &new.route)?;
+            }
+            plans.push(plan);
+        }
+
+        let mut done = self.commit(at, names, plans, change);
+        self.end_rolled_back(at, asked, &mut done);
+        Ok(done.map(Outcome::RolledBack))
     }
 
     /// The reason why a service has no route.
@@ -125,13 +146,13 @@ impl Registry {
     /// The answer to a request that was answered before.
     pub(crate) fn repeated(&self, names: &[&ServiceName], earlier: &AnsweredRequest) -> Routed {
         let services = || names.iter().filter_map(|name| self.service(name));
-        let made = |service: &Service| {
+        let change_of_request = |service: &Service| {
             service
                 .history()
                 .find(|change| change.revision == earlier.revision)
                 .cloned()
         };
-        let changes: Vec<Arc<RouteChange>> = services().filter_map(made).collect();
+        let changes: Vec<Arc<RouteChange>> = services().filter_map(change_of_request).collect();
 
         let (revision, effect) = if changes.is_empty() {
             (self.newest_route(names.iter().copied()), Effect::Unchanged)
@@ -168,29 +189,36 @@ impl Registry {
             let (Some(new), Some(service)) = (plan.new, self.service_mut(name)) else {
                 continue;
             };
+            // Callers follow this route already. It is confirmed, but the history gets no entry.
             if plan.rolled_back.is_empty() && service.confirm(&new.route) {
                 continue;
             }
 
-            // A rollback that only marks groups does not decide between a restored route and a
-            // reported one.
+            // A new route ends the reports after a restore. But a rollback that only marks groups
+            // does not decide between a restored route and a reported one, so it keeps the known
+            // route.
             let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
             let only_marks =
                 !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
             let known_route = service.known_route.take();
-            let made = service.set_route(at.revision(), new, change);
+            let route_change = service.set_route(at.revision(), new, change);
             service.known_route = if only_marks { known_route } else { None };
 
             for group in &plan.rolled_back {
                 if let Some(group) = service.groups.get_mut(group) {
-                    group.rolled_back_by = Some(Arc::clone(&made));
+                    group.rolled_back_by = Some(Arc::clone(&route_change));
                 }
             }
-            for group in made.before.iter().flat_map(|route| route.rules.groups()) {
+            // A group without instances may have been kept only because of a rule that is gone now.
+            for group in route_change
+                .before
+                .iter()
+                .flat_map(|route| route.rules.groups())
+            {
                 service.remove_group_if_unused(group);
             }
 
-            changes.push(made);
+            changes.push(route_change);
             events.push(Event::ServiceChanged((*name).clone()));
         }
 

@@ -61,7 +61,9 @@ pub(crate) fn plan(
         warnings.extend(guard.check(current, &route, asked, change.force)?);
     }
 
-    // A job that sets the same policy again and again does not decide about the weights.
+    // A request for the current route confirms that route, and reported routes then no longer
+    // count. A job that only sets the same policy again and again must not have that effect,
+    // because it does not decide about the weights.
     let decides = !is_same || asked.target != Target::Keep;
     let new = NewRoute {
         route: Arc::new(route),
@@ -138,7 +140,8 @@ fn check_rule(
         return Ok(None);
     }
 
-    // With a fallback, no call fails. An operator adds one when the group is down.
+    // A rule with a fallback is accepted, because its calls follow the weights and none fails. An
+    // operator adds the fallback exactly when the group is down.
     if !change.force && !rule.fallback {
         return Err(Rejection::RuleWithoutInstance {
             service: service.name().clone(),
@@ -149,7 +152,8 @@ fn check_rule(
     Ok(Some(warning))
 }
 
-/// Warns that a rule allows more calls to a group that was rolled back than those that it matches.
+/// Warns if the group of a new rule was rolled back. The rule suspends the rollback, so the group
+/// can also get calls that the rule does not match.
 fn suspends_rollback(service: &Service, group: &GroupName) -> Option<String> {
     service.group(group)?.rolled_back_by.as_ref()?;
     Some(format!(
@@ -169,17 +173,20 @@ fn resolve(
         Target::SwitchTo(group) => Ok((Weights::whole(group.clone()), ChangeKind::Switch)),
         Target::Keep => Ok((current.weights.clone(), ChangeKind::Policy)),
         Target::Canary { group, share } => {
-            let alone = |ready_matters| Rejection::NothingToShareWith {
+            let nothing_to_share_with = |ready_matters| Rejection::NothingToShareWith {
                 service: service.name().clone(),
                 group: group.clone(),
                 ready_matters,
             };
             let share = match share {
                 Share::BasisPoints(share) => *share,
-                Share::Even => even_for(current, group, tallies).map_err(alone)?,
+                Share::Even => even_for(current, group, tallies).map_err(nothing_to_share_with)?,
             };
-            let weights = current.weights.with_share(group, share);
-            Ok((weights.ok_or_else(|| alone(false))?, ChangeKind::Canary))
+            let Some(weights) = current.weights.with_share(group, share) else {
+                let ready_matters = false;
+                return Err(nothing_to_share_with(ready_matters));
+            };
+            Ok((weights, ChangeKind::Canary))
         }
     }
 }

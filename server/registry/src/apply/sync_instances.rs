@@ -40,8 +40,9 @@ impl Registry {
         let is_owner = !asked.source.is_link();
         let mut changed = is_owner && self.claim(at, asked, &mut events);
 
-        // Instances are added before others are removed. So a group that is being torn down does
-        // not end and return when its instances are replaced.
+        // Instances are added before others are removed. A group that is being torn down ends with
+        // its last instance. In the other order, a replacement of all its instances would end the
+        // group, and then create it again without the teardown.
         let mut added = Vec::new();
         let mut refused = Vec::new();
         for instance in &asked.put {
@@ -66,28 +67,12 @@ impl Registry {
             })));
         }
 
-        let is_allowed = self
-            .allowed_in(name)
-            .iter()
-            .any(|from| from.source == asked.source);
-        if is_owner
-            && is_allowed
-            && let Some(service) = self.service_mut(name)
-        {
-            if let Some(known) = &asked.known {
-                restore(service, at.revision(), asked, known, &mut events);
-            }
-            for instance in &asked.put {
-                let is_accepted = service
-                    .instance(&instance.id)
-                    .is_some_and(|registered| registered.is_of_source(&asked.source));
-                if is_accepted {
-                    create_route(service, at.revision(), &instance.id, asked.at_ms);
-                }
-            }
+        if is_owner {
+            self.settle_synced_route(at, asked, &mut events);
         }
 
-        // The registry must not keep an old status of an instance that is refused now.
+        // An instance whose update was refused is removed too. Otherwise the registry would keep
+        // its old status, which may no longer be true.
         let refused_ids = refused.iter().map(|(id, _)| id);
         let unwanted: Vec<&InstanceId> = asked.remove.iter().chain(refused_ids).collect();
         let gone = self.instances_among(name, &unwanted, |instance| {
@@ -113,6 +98,39 @@ impl Registry {
         })
     }
 
+    /// Restores the route that a source reports, or creates the first route of the service. Does
+    /// nothing unless the service allows a namespace of the source.
+    fn settle_synced_route(
+        &mut self,
+        at: Position,
+        asked: &SyncInstances,
+        events: &mut Vec<Event>,
+    ) {
+        let is_allowed = self
+            .allowed_in(&asked.service)
+            .iter()
+            .any(|from| from.source == asked.source);
+        if !is_allowed {
+            return;
+        }
+        let Some(service) = self.service_mut(&asked.service) else {
+            return;
+        };
+
+        if let Some(known) = &asked.known {
+            restore(service, at.revision(), asked, known, events);
+        }
+
+        for instance in &asked.put {
+            let is_accepted = service
+                .instance(&instance.id)
+                .is_some_and(|registered| registered.is_of_source(&asked.source));
+            if is_accepted {
+                create_route(service, at.revision(), &instance.id, asked.at_ms);
+            }
+        }
+    }
+
     /// Removes synced instances. Callers do not keep them as a last resort, because their addresses
     /// may soon belong to other services.
     pub(super) fn remove_synced(
@@ -133,6 +151,7 @@ impl Registry {
         self.remove(at, at_ms, kind, name, &ids.iter().collect::<Vec<_>>())
     }
 
+    /// The ids among `ids` for which the service has an instance that `is_wanted` accepts.
     fn instances_among(
         &self,
         name: &ServiceName,
@@ -173,7 +192,8 @@ impl Registry {
             }
             is_new = true;
 
-            // The registry cannot check this report, so operators must be able to.
+            // The registry cannot check what a source reports about the time before the loss. It
+            // records the change, so that operators can check it.
             if !is_unclaimed {
                 let mut change = Change {
                     at_ms: asked.at_ms,
@@ -187,8 +207,8 @@ impl Registry {
         is_new
     }
 
-    /// A link fills only the group with its own name, and only in a service that has a route here.
-    /// No other source fills such a group.
+    /// Checks the rules for links. A link fills only the group with its own name, and only in a
+    /// service that has a route here. No other source fills such a group.
     fn check_link(&self, asked: &SyncInstances, new: &SyncedInstance) -> Result<(), Rejection> {
         let is_link = asked.source.is_link();
         if !is_link && new.group.is_remote() {
@@ -224,7 +244,10 @@ impl Registry {
         self.check_link(asked, new)?;
 
         let evicted_group = match self.service(&asked.service) {
-            None => self.check_room_for_service().map(|()| None)?,
+            None => {
+                self.check_room_for_service()?;
+                None
+            }
             Some(service) if asked.is_registered(service, new) => return Ok(None),
             Some(service) => {
                 let old = service.instance(&new.id);
@@ -299,7 +322,8 @@ fn status(instance: &SyncedInstance) -> (DeclaredStatus, bool) {
     }
 }
 
-/// Records the first Pod with a new template, if its workload has calls.
+/// Records the start of a rolling update in the history: a new Pod has a template that no other Pod
+/// of its workload in the group has. Only groups with weight are considered.
 fn note_rolling_update(
     service: &mut Service,
     at: Revision,
@@ -354,29 +378,33 @@ fn replace(
     let attributes = service.share(&new.id, asked.attributes(new));
 
     let before = service.remove_instance(&new.id, asked.at_ms);
-    let same = before.as_ref().filter(|old| *old.group() == new.group);
+    // Within its group, an instance keeps its lease, its capacity override and the times of its
+    // status. In another group, it counts as a new instance.
+    let in_same_group = before.as_ref().filter(|old| *old.group() == new.group);
 
     let member = BatchInstance {
         id: new.id.clone(),
         address: new.address.clone(),
         status,
     };
-    let since = same.map_or(at, |old| old.lease);
+    let since = in_same_group.map_or(at, |old| old.lease);
     let mut instance = Instance::new(member, (None, None), attributes, since);
     instance.is_torn_down = is_torn_down;
-    instance.capacity_override = same.and_then(|old| old.capacity_override);
+    instance.capacity_override = in_same_group.and_then(|old| old.capacity_override);
     if is_suspect {
-        instance.suspect_since = same.and_then(|old| old.suspect_since()).unwrap_or(at);
+        instance.suspect_since = in_same_group
+            .and_then(|old| old.suspect_since())
+            .unwrap_or(at);
     }
 
-    instance.not_ready = same.and_then(|old| old.not_ready.clone());
+    instance.not_ready = in_same_group.and_then(|old| old.not_ready.clone());
     instance.note_status(asked.at_ms, Some(&new.reason));
     service.inherit_drain(&mut instance, asked.at_ms);
 
     let instance = Arc::new(instance);
     service.insert(Arc::clone(&instance));
 
-    if let Some(old) = same {
+    if let Some(old) = in_same_group {
         events.extend(status_event(&service.name, at, old, &instance));
         return None;
     }
@@ -422,12 +450,13 @@ fn restore(
         return;
     }
     for name in &known.retiring {
-        // A source must not stop the instances of others.
-        let has_only_synced = service
+        // A source must not stop instances that it does not own. So it restores a teardown only if
+        // all instances of the group come from this source.
+        let owns_all_instances = service
             .instances()
             .filter(|instance| instance.group() == name)
             .all(|instance| instance.is_of_source(&asked.source));
-        if has_only_synced
+        if owns_all_instances
             && !service.is_in_route(name)
             && let Some(group) = service.groups.get_mut(name)
             && !group.retiring

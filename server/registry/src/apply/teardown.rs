@@ -21,6 +21,7 @@ use crate::model::service::{NewRoute, Service};
 use crate::model::source::Origin;
 use crate::model::state::Registry;
 
+/// The maximum number of workloads that a warning lists.
 const WORKLOADS_NAMED_MAX: usize = 5;
 
 impl Registry {
@@ -52,6 +53,7 @@ impl Registry {
         self.answer_once(at, &asked.change, &request, repeat, carry_out)
     }
 
+    /// Checks a teardown that was not answered before, and carries it out.
     fn tear_down(&mut self, at: Position, asked: &Teardown) -> Result<Done, Rejection> {
         let service = self
             .service(&asked.service)
@@ -77,6 +79,7 @@ impl Registry {
             warnings: warnings.map(Notice::from).collect(),
         };
 
+        // The same teardown is under way already, so there is nothing to check or to change.
         if group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms {
             return Ok(Done::without_events(torn_down(service.revision())));
         }
@@ -95,6 +98,8 @@ impl Registry {
         })
     }
 
+    /// Marks the group as retiring, and tells its instances to leave. If the group still has
+    /// weight, the service ends.
     fn retire(&mut self, at: Position, asked: &Teardown) -> Vec<Event> {
         let Some(service) = self.service_mut(&asked.service) else {
             return Vec::new();
@@ -106,7 +111,9 @@ impl Registry {
             remove_rules(service, at, asked);
         }
 
-        let staying: Vec<LeaseKey> = service
+        // These instances start to leave now. They are collected before the group is marked,
+        // because afterwards all its instances count as leaving.
+        let newly_leaving: Vec<LeaseKey> = service
             .instances()
             .filter(|instance| *instance.group() == asked.group && !service.is_leaving(instance))
             .map(|instance| instance.lease_key(&service.name))
@@ -114,7 +121,7 @@ impl Registry {
         if let Some(group) = service.groups.get_mut(&asked.group) {
             group.retiring = true;
             group.end_streams_after_ms = asked.end_streams_after_ms;
-            for key in staying {
+            for key in newly_leaving {
                 events.push(Event::LeaseLeaving { key, leaving: true });
             }
             if group.instances > 0 {
@@ -150,8 +157,9 @@ impl Registry {
 }
 
 impl Service {
-    /// The service after the end of the teardown of those `groups` that have only synced instances.
-    /// No instance of these was stopped. `None` if there is no such group.
+    /// A copy of the service in which the teardown of `groups` is cancelled. That is possible only
+    /// for groups whose instances are all synced, because a teardown does not stop those. `None` if
+    /// no teardown can be cancelled.
     pub(super) fn without_teardown(&self, groups: &[&GroupName]) -> Option<Service> {
         let mut restored = None;
         for name in groups {
@@ -169,7 +177,8 @@ impl Service {
                 .instances()
                 .filter(|instance| instance.group() == *name)
             {
-                // The event is for leases, and these instances have none.
+                // The event that `edit` returns is ignored: it is about leases, and synced
+                // instances have none.
                 service.edit(instance.id(), |instance| instance.is_torn_down = false);
             }
         }
@@ -193,6 +202,7 @@ impl Service {
     }
 }
 
+/// The number of instances in a group that have registered themselves.
 fn leased_count(service: &Service, group: &GroupName) -> u32 {
     let leased = service.leased_instances();
     leased.filter(|instance| instance.group() == group).count() as u32
@@ -241,7 +251,8 @@ fn remove_rules(service: &mut Service, at: Position, asked: &Teardown) {
         restored: None,
     };
 
-    // A teardown does not decide between a restored route and a reported one.
+    // `set_route` clears the known route, which would end the reports after a restore. A teardown
+    // does not decide between a restored route and a reported one, so the known route is put back.
     let known_route = service.known_route.take();
     service.set_route(at.revision(), new, &asked.change);
     service.known_route = known_route;

@@ -68,6 +68,7 @@ impl<'a> CapacityGuard<'a> {
                 let even = is_even(&asked.target, group);
                 self.shortage(group, weight, asked.min_ready, even)
             } else {
+                // A group that gains no calls causes a warning only if it has no ready instance.
                 self.shortage(group, weight, Some(1), false)
             };
 
@@ -131,8 +132,9 @@ impl<'a> CapacityGuard<'a> {
 impl Service {
     /// An earlier capacity, or the lower one to which the service was scaled since.
     ///
-    /// That is known if one workload runs all groups, as a Rollout of Argo does. Such a workload
-    /// has one size. Otherwise a smaller group may have lost instances that the load still needs.
+    /// A scale-down can be recognized only if one workload runs all groups, as a Rollout of Argo
+    /// does. Such a workload has one size, for which its largest group stands. With several
+    /// workloads, a smaller group may have lost instances that the load still needs.
     pub(crate) fn after_scale_down(&self, earlier: u64) -> u64 {
         let mut workload = None;
         let mut sizes = BTreeMap::<_, u64>::new();
@@ -143,7 +145,12 @@ impl Service {
             let origin = instance
                 .origin()
                 .filter(|origin| !origin.workload.as_str().is_empty());
-            if origin.is_none_or(|origin| *workload.get_or_insert(origin) != origin) {
+            let Some(origin) = origin else {
+                return earlier;
+            };
+
+            let first_origin = *workload.get_or_insert(origin);
+            if origin != first_origin {
                 return earlier;
             }
 

@@ -26,7 +26,7 @@ impl Service {
     }
 
     /// Checks that the calls can stay where they are served now, in this region or in another one,
-    /// without the instances that leave. `what` names these.
+    /// without the instances for which `leaves` is true. `what` names these instances in the error.
     pub(crate) fn check_ready_without(
         &self,
         what: &str,

@@ -43,17 +43,19 @@ impl Registry {
         }
 
         if let Some(started) = change.started {
-            for (name, asked) in asked {
+            for (name, content) in asked {
                 if let Some(service) = self.service(name) {
-                    service.check_started(at.revision(), started, asked)?;
+                    service.check_started(at.revision(), started, content)?;
                 }
             }
         }
 
         let done = carry_out(self);
         let refusal = done.as_ref().err();
-        let outcome = done.as_ref().ok().map(|done| &done.outcome);
-        let warnings = outcome.map_or(&[][..], Outcome::warnings);
+        let warnings = match &done {
+            Ok(done) => done.outcome.warnings(),
+            Err(_) => &[],
+        };
 
         // A refused request without an id is not stored, because its attempts cannot be recognized.
         if refusal.is_none() || !change.request_id.is_empty() {
@@ -98,10 +100,12 @@ impl Registry {
                 });
             }
 
-            // A run on a copy shows whether the effect still holds: then it changes nothing.
-            let again = carry_out(&mut self.clone()).ok();
-            let unchanged = again.filter(|done| done.events.is_empty());
-            return unchanged.ok_or(Rejection::Undone { request_id, what });
+            // The request runs again on a copy of the registry. If that run changes nothing, the
+            // effect of the first attempt still holds. Otherwise a later change has undone it.
+            return match carry_out(&mut self.clone()) {
+                Ok(done) if done.events.is_empty() => Ok(done),
+                _ => Err(Rejection::Undone { request_id, what }),
+            };
         }
 
         let done = carry_out(self)?;
@@ -137,6 +141,8 @@ impl Registry {
         };
         let found = || asked.iter().filter_map(find_by_id);
 
+        // If a request with this id was carried out, each service must have stored the same request
+        // at the same revision. Otherwise the id was used for something else.
         if let Some(first) = found().find(|request| request.refusal.is_none()) {
             let is_same = |part: &(&ServiceName, Asked)| {
                 let (_, content) = part;
@@ -155,16 +161,16 @@ impl Registry {
             });
         }
 
-        // A command that started after the refusal is carried out.
-        let is_older = |request: &&Arc<AnsweredRequest>| {
+        // All earlier attempts were refused. A late attempt of a command that was already running
+        // then gets the same refusal, so that it changes nothing. A command that started after the
+        // refusal is a new try, and is carried out.
+        let was_answered_since_start = |request: &&Arc<AnsweredRequest>| {
             change
                 .started
                 .is_some_and(|started| started < request.revision)
         };
-        match found()
-            .find(is_older)
-            .and_then(|request| request.refusal.clone())
-        {
+        let refused = found().find(was_answered_since_start);
+        match refused.and_then(|request| request.refusal.clone()) {
             Some(refusal) => Err(Rejection::Repeated(refusal)),
             None => Ok(None),
         }
@@ -180,7 +186,8 @@ impl Service {
         started: Revision,
         asked: &Asked,
     ) -> Result<(), Rejection> {
-        // A revision that this registry has not reached comes from another registry.
+        // Requests before `requests_since` were dropped. A revision that this registry has not
+        // reached comes from another registry. In both cases, a conflicting request may be unknown.
         if started < self.requests_since || started >= at {
             return Err(Rejection::StartedTooEarly {
                 service: self.name.clone(),
@@ -188,6 +195,7 @@ impl Service {
             });
         }
 
+        // A newer request is no conflict if it asked for the same, or if this request overrules it.
         let is_same = |request: &AnsweredRequest| asked.is_idempotent() && request.asked == *asked;
         let mut newer = self.newer(started, asked);
         match newer.find(|request| !is_same(request) && !asked.overrules(&request.asked)) {
@@ -224,18 +232,19 @@ impl Service {
 
     /// Describes the current state of the route or instance that a request is about.
     fn describe(&self, asked: &Asked) -> String {
-        let instance = asked.instance().and_then(|id| self.instance(id));
-        match (asked.instance(), instance, &self.route) {
-            (Some(_), Some(instance), _) => {
-                let id = instance.id();
-                let status = instance.status();
-                let capacity = instance.capacity();
-                format!("instance {id} is {status} now, with capacity {capacity}")
-            }
-            (Some(id), None, _) => format!("instance {id} is gone"),
-            (None, _, Some(route)) => format!("the weights now are {}", shares(&route.weights)),
-            (None, _, None) => "the service has ended".to_owned(),
-        }
+        let Some(id) = asked.instance() else {
+            return match &self.route {
+                Some(route) => format!("the weights now are {}", shares(&route.weights)),
+                None => "the service has ended".to_owned(),
+            };
+        };
+
+        let Some(instance) = self.instance(id) else {
+            return format!("instance {id} is gone");
+        };
+        let status = instance.status();
+        let capacity = instance.capacity();
+        format!("instance {id} is {status} now, with capacity {capacity}")
     }
 
     /// Stores a request, and drops the oldest one if there are too many. Replaces earlier requests

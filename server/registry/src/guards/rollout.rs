@@ -25,7 +25,7 @@ impl Registry {
         match (self.live_canary(&asked.service), &asked.target) {
             (None, _) | (_, Target::Keep) => Ok(()),
             (Some(canary), Target::SwitchTo(group)) if *group != canary.group => Ok(()),
-            (Some(canary), _) => Err(live(canary)),
+            (Some(canary), _) => Err(refusal_during_rollout(canary)),
         }
     }
 
@@ -53,7 +53,7 @@ impl Registry {
         let has_weight = service.is_some_and(|service| service.weight(&asked.group) > 0);
         match self.live_canary(&asked.service) {
             Some(canary) if has_weight || canary.controls.contains(&asked.group) => {
-                Err(live(canary))
+                Err(refusal_during_rollout(canary))
             }
             _ => Ok(()),
         }
@@ -88,7 +88,7 @@ impl Service {
     /// capacity that they had before the rollout.
     ///
     /// # Errors
-    /// They have less, or none.
+    /// The controls have less ready capacity, or none.
     pub fn check_control(&self, canary: &Canary) -> Result<(), Finding> {
         let ready = self.capacity_of(&canary.controls);
         let before = self.after_scale_down(canary.control_capacity);
@@ -97,7 +97,7 @@ impl Service {
             return Ok(());
         }
 
-        let has = match ready {
+        let problem = match ready {
             0 => "it has no ready instance".to_owned(),
             _ => format!("its ready capacity is {ready}, and was {before} before the rollout"),
         };
@@ -105,7 +105,7 @@ impl Service {
         let service = &canary.service;
         let cure = self.cure(&canary.controls, needed);
         let message =
-            format!("{control} of service {service} cannot take all calls back: {has}. {cure}");
+            format!("{control} of service {service} cannot take all calls back: {problem}. {cure}");
         Err(Finding::new(Cause::ControlTooSmall, message))
     }
 
@@ -113,7 +113,7 @@ impl Service {
     /// weight, and nothing could be compared with it.
     ///
     /// # Errors
-    /// No control has one.
+    /// No control has a ready instance.
     pub fn check_control_runs(&self, canary: &Canary) -> Result<(), Finding> {
         if self.capacity_of(&canary.controls) > 0 {
             return Ok(());
@@ -159,6 +159,7 @@ impl Service {
         tallies.map(|tally| tally.ready_capacity).sum()
     }
 
+    /// Checks that a canary has enough ready capacity for `share`, in parts per 10,000.
     fn check_canary(&self, canary: &Canary, share: u32, is_bake: bool) -> Result<(), Finding> {
         let too_small = |message: String, needed| {
             let cure = self.cure(std::slice::from_ref(&canary.group), needed);
@@ -168,8 +169,9 @@ impl Service {
             ))
         };
 
-        // The bake compares latencies. So the instances of both sides must have about the same
-        // load.
+        // The bake compares latencies, so the instances of both sides must have about the same
+        // load. The load is equal if the canary has the capacity `control * share / rest`. Nine
+        // tenths of that are accepted.
         let control = self.capacity_of(&canary.controls);
         let rest = u64::from(WHOLE.saturating_sub(share)).max(1);
         let needed = (control * u64::from(share) * 9).div_ceil(rest * 10);
@@ -201,7 +203,7 @@ impl Service {
     }
 }
 
-fn live(canary: &Canary) -> RolloutRefusal {
+fn refusal_during_rollout(canary: &Canary) -> RolloutRefusal {
     RolloutRefusal::Live {
         service: canary.service.clone(),
         canary: canary.group.clone(),

@@ -16,6 +16,8 @@ pub(crate) fn check_room(
 ) -> Result<(), Rejection> {
     let registered = || ids.iter().filter_map(|id| service.instance(id));
     let room = INSTANCES_MAX.saturating_sub(service.instances.len());
+    // An id that is registered already needs no room. The first comparison only avoids looking up
+    // all ids in the usual case.
     if ids.len() > room && ids.len() - registered().count() > room {
         return Err(Rejection::Full {
             what: format!("the number of instances of service {}", service.name),
@@ -57,8 +59,10 @@ pub(crate) fn room_for_group(
         return Ok(None);
     }
 
-    let oldest = service.forgettable().cloned();
-    oldest.map(Some).ok_or_else(|| Rejection::Full {
+    if let Some(oldest) = service.forgettable() {
+        return Ok(Some(oldest.clone()));
+    }
+    Err(Rejection::Full {
         what: format!("the number of groups of service {}", service.name()),
         bound: GROUPS_MAX as u64,
         remedy: "tear down groups that are not used any more".to_owned(),
@@ -66,8 +70,8 @@ pub(crate) fn room_for_group(
     })
 }
 
-/// Checks that a new group differs from all others in more than case. Callers of `GROUP.SERVICE`
-/// could not tell them apart.
+/// Checks that the name of a new group differs from all others in more than case. Otherwise callers
+/// of `GROUP.SERVICE`, which ignores case, could not tell the groups apart.
 fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
     let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
         return Ok(());

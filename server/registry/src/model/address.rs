@@ -56,19 +56,20 @@ pub(crate) fn check(value: &str) -> Result<(), &'static str> {
 fn check_host(host: &str) -> Result<(), &'static str> {
     const RULE: &str = "must start with an IP address or a host name";
 
-    let numeric = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-    let valid = if numeric {
-        match host.parse::<Ipv4Addr>() {
-            Ok(ip) if ip.is_unspecified() => return Err(UNSPECIFIED),
-            parsed => parsed.is_ok(),
-        }
-    } else {
-        host.strip_suffix('.')
-            .unwrap_or(host)
-            .split('.')
-            .all(is_valid_label)
-    };
-    if valid { Ok(()) } else { Err(RULE) }
+    let is_numeric = host
+        .bytes()
+        .all(|byte| byte.is_ascii_digit() || byte == b'.');
+    if is_numeric {
+        return match host.parse::<Ipv4Addr>() {
+            Ok(ip) if ip.is_unspecified() => Err(UNSPECIFIED),
+            Ok(_) => Ok(()),
+            Err(_) => Err(RULE),
+        };
+    }
+
+    let name = host.strip_suffix('.').unwrap_or(host);
+    let is_valid = name.split('.').all(is_valid_label);
+    if is_valid { Ok(()) } else { Err(RULE) }
 }
 
 /// Checks one label of a host name. Allows underscores: they are not in the

@@ -62,8 +62,9 @@ impl Asked {
         )
     }
 
-    /// Whether this request is carried out although `newer` was answered after it started. A
-    /// rollback must not fail because a job has just resumed the rollout or added a rule.
+    /// Whether this request is carried out although `newer` was answered after this request
+    /// started. A rollback must not fail because a job has just resumed the rollout or added a
+    /// rule.
     pub(crate) fn overrules(&self, newer: &Self) -> bool {
         let takes_back = matches!(
             self,

@@ -116,11 +116,11 @@ pub struct Register {
 /// traffic: see `reported_routes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownRoute {
-    /// The cluster that sent it.
+    /// The id of the cluster that sent the route. 0 for a guess, and for a route from a snapshot.
     pub cluster: u64,
     /// The revision of the route in that cluster.
     pub revision: Revision,
-    /// When the instance received it, in milliseconds since the Unix epoch.
+    /// When the instance received the route, in milliseconds since the Unix epoch.
     pub told_at_ms: u64,
     /// The weights.
     pub weights: Weights,
@@ -177,9 +177,9 @@ impl From<RegisterBatch> for Command {
 pub struct SetStatus {
     /// The lease of the instance.
     pub lease: LeaseKey,
-    /// Whether it can serve.
+    /// Whether the instance can serve.
     pub status: DeclaredStatus,
-    /// Why it is not READY.
+    /// Why the instance is not READY.
     pub reason: Reason,
     /// The sequence number of the report. It grows with each status that the
     /// instance reports under one lease. All attempts to send a report have the
@@ -199,7 +199,7 @@ pub struct Deregister {
     pub at_ms: u64,
     /// The identity of the client. Empty without TLS.
     pub identity: Identity,
-    /// Set if its program has ended by itself.
+    /// The exit code of the instance's program, if the program has ended by itself.
     pub exit_code: Option<u32>,
 }
 
@@ -237,8 +237,8 @@ impl ExpireLeases {
 pub struct Expiry {
     /// The lease.
     pub key: LeaseKey,
-    /// The revision at which it became SUSPECT. The lease stays if this
-    /// revision has changed.
+    /// The revision at which the lease became SUSPECT. The lease stays if this revision has
+    /// changed.
     pub suspect_since: Revision,
 }
 
@@ -305,7 +305,7 @@ pub enum Target {
     Canary {
         /// The group.
         group: GroupName,
-        /// Its share.
+        /// The share that the group gets.
         share: Share,
     },
     /// The weights stay. Only the policy or the rules change.
@@ -391,7 +391,7 @@ pub struct Forget {
 pub struct Revoke {
     /// The identities.
     pub identities: Vec<Identity>,
-    /// Accept the identities again.
+    /// Whether to accept the identities again, instead of revoking them.
     pub restore: bool,
     /// Author, reason and time.
     pub change: Change,
@@ -457,11 +457,12 @@ pub struct SteerRollout {
     pub service: ServiceName,
     /// What to do.
     pub action: Action,
-    /// The request is refused if the rollout has another id.
+    /// The expected id of the rollout. The request is refused if the rollout has another id.
     pub expected_id: Option<Revision>,
-    /// The request is refused if the canary of the service is another group.
+    /// The expected canary. The request is refused if the canary of the service is another group.
     pub group: Option<GroupName>,
-    /// The request is refused unless the rollout waits for a check at this step.
+    /// The step that a deploy job has checked. The request is refused unless the rollout waits for
+    /// a check at this step.
     pub checked_step: Option<u32>,
     /// The end of the output of a deploy job's check.
     pub check_output: Option<String>,

@@ -26,9 +26,9 @@ pub enum Level {
 /// The groups that get the calls of a service.
 #[derive(Debug)]
 pub struct Destination<G> {
-    /// Their level.
+    /// The level of the groups that get the calls.
     pub level: Level,
-    /// Empty at [`Level::Nothing`].
+    /// The groups that get the calls. Empty at [`Level::Nothing`].
     pub groups: Vec<G>,
 }
 

@@ -92,14 +92,14 @@ pub struct InstanceChange {
 /// Why instances were added or removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InstanceChangeKind {
-    /// They registered.
+    /// The instances registered.
     Registered,
-    /// A client with this identity deregistered them. Empty without TLS.
+    /// A client with this identity deregistered the instances. The identity is empty without TLS.
     Deregistered(Identity),
-    /// They sent no keepalives.
+    /// The instances sent no keepalives.
     Expired,
-    /// Another process has registered their address.
+    /// Another process has registered the address of the instances.
     AddressReused,
-    /// An operator with this identity revoked the one that registered them.
+    /// An operator with this identity revoked the identity that had registered the instances.
     Revoked(Identity),
 }

@@ -12,15 +12,16 @@ pub use crate::model::group_state::GroupState;
 /// The properties of a group, except for its instances and its weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Its name, unique within the service.
+    /// The name of the group, unique within the service.
     pub name: GroupName,
     /// The revision at which its first instance registered. A group that was removed and registers
     /// again counts as a new group with the same name.
     pub created: Revision,
     /// Whether the group has or had weight.
     pub had_weight: bool,
-    /// Counts up in the order of the groups' first weights. A release with a higher number is
-    /// *newer*. A rollout of the group, and a retry, count as a first weight too.
+    /// The position of the group in the order in which the groups first got weight. A release with
+    /// a higher number is *newer*. A rollout of the group, and a retry, count as a first weight
+    /// too.
     pub release_number: u64,
     /// Whether the group lost its traffic to a rollback, or to another change
     /// that undid the last raise. Such a group counts as new when it gets
@@ -28,13 +29,14 @@ pub struct Group {
     pub(crate) was_undone: bool,
     /// Whether the group ever lost its traffic in a change that does not count as `was_undone`.
     pub(crate) was_replaced: bool,
-    /// The canary, shift or switch that last raised its weight from 0.
+    /// The canary, shift or switch that last raised the weight of the group from 0.
     pub(crate) raise: Option<Arc<RouteChange>>,
     /// Whether the proportions of the other groups were changed since `raise`.
     pub(crate) were_others_changed: bool,
     /// The rollback that took the group back. `None` again when the group gets weight or a rule.
     pub rolled_back_by: Option<Arc<RouteChange>>,
-    /// `rolled_back_by` while a rule sends test calls to the group. It returns when the rules end.
+    /// The rollback of the group, while a rule sends test calls to the group. When the rules end,
+    /// the rollback moves back to `rolled_back_by`.
     pub suspended_rollback: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
     pub retiring: bool,
@@ -71,8 +73,8 @@ impl Group {
 
     /// Whether the rollback of another group may give traffic to this group.
     pub(crate) fn can_be_restored(&self) -> bool {
-        // A new group may have the name of a group that was torn down. The new group had no traffic
-        // yet.
+        // A new group may have the name of a group in the earlier route that was torn down. It must
+        // not get the calls of that group, and `had_weight` tells the two apart.
         self.had_weight && !self.retiring && self.rollback().is_none()
     }
 

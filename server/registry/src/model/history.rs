@@ -27,9 +27,9 @@ pub enum ChangeKind {
     Rules,
     /// An instance reported the route that it knew from another cluster.
     Recovered {
-        /// The id of that cluster.
+        /// The id of the other cluster. 0 if the route is a guess.
         cluster: u64,
-        /// The revision of the route there.
+        /// The revision of the route in the other cluster.
         revision: Revision,
         /// See [`crate::model::view::ServiceView::first_registration_at_ms`].
         first_registration_at_ms: Option<u64>,

@@ -39,7 +39,8 @@ pub enum Status {
     Starting,
     /// Serving.
     Ready,
-    /// Its keepalives stopped, or their stream broke. Or its source cannot tell whether it runs.
+    /// The instance may be down: its keepalives stopped, their stream broke, or its source cannot
+    /// tell whether it runs.
     Suspect,
     /// Finishes its calls and gets no new calls.
     Draining,
@@ -133,17 +134,17 @@ impl Default for Ttl {
 pub struct InstanceSpec {
     /// The instance id, unique within the service.
     pub id: InstanceId,
-    /// The release it runs.
+    /// The group, which is the release that the instance runs.
     pub group: GroupName,
     /// The address that callers connect to.
     pub address: Address,
-    /// Its failure domain.
+    /// The failure domain of the instance.
     pub zone: Zone,
-    /// Its weight within the group.
+    /// The weight of the instance within its group.
     pub capacity: Capacity,
     /// Further attributes for callers.
     pub metadata: Metadata,
-    /// Whether it can serve.
+    /// Whether the instance can serve.
     pub status: DeclaredStatus,
     /// A random number that identifies the process at the address. All
     /// registrations of the process have the same number. `None`: registrations
@@ -152,13 +153,13 @@ pub struct InstanceSpec {
     /// The first lease of the process, if it lost that lease and registers
     /// again.
     pub first_lease: Option<Revision>,
-    /// The identity that its certificate must prove. `None`: it serves plain
-    /// text.
+    /// The identity that the instance's certificate must prove. `None` if the instance serves
+    /// plain text.
     pub tls_identity: Option<TlsIdentity>,
     /// Whether the client may end registrations of other services at the same
     /// address. With TLS, a service must connect from the host of the address.
     pub may_take_address: bool,
-    /// The identity of the client that registers it. Empty without TLS.
+    /// The identity of the client that registers the instance. Empty without TLS.
     pub registered_by: Identity,
 }
 
@@ -169,7 +170,7 @@ pub struct BatchInstance {
     pub id: InstanceId,
     /// The address that callers connect to.
     pub address: Address,
-    /// Whether it can serve.
+    /// Whether the instance can serve.
     pub status: DeclaredStatus,
 }
 
@@ -191,7 +192,7 @@ pub struct Instance {
     pub(crate) address: Address,
     pub(crate) attributes: Attributes,
     pub(crate) process_id: Option<NonZeroU32>,
-    /// The revision of the first registration by its process.
+    /// The revision at which the process of the instance registered first.
     pub(crate) address_since: Revision,
     /// The revision of the registration. It identifies the lease.
     pub lease: Revision,
@@ -200,23 +201,24 @@ pub struct Instance {
     pub(crate) suspect_since: Revision,
     /// The capacity that an operator set.
     pub capacity_override: Option<Capacity>,
-    /// The last status that it reported.
+    /// The last status that the instance reported.
     pub(crate) declared_status: DeclaredStatus,
     /// Whether an operator drained the instance.
     pub force_drained: bool,
-    /// Whether it is synced, and its group is being torn down. Its source cannot stop it, so it
-    /// drains.
+    /// Whether the instance is synced, and its group is being torn down. Its source cannot stop the
+    /// instance, so the instance drains instead.
     pub is_torn_down: bool,
     /// The sequence number of the latest reported status.
     pub(crate) status_sequence: u32,
-    /// Set while it is SUSPECT, or reports another status than READY.
+    /// Since when the instance is not ready, and why. Set while the instance is SUSPECT, or reports
+    /// another status than READY.
     pub not_ready: Option<Box<NotReady>>,
 }
 
 /// Since when an instance is not ready, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotReady {
-    /// The time since which it is not ready, in milliseconds since the Unix epoch.
+    /// The time since which the instance is not ready, in milliseconds since the Unix epoch.
     pub since_ms: u64,
     /// What the instance or its source has reported. May be empty.
     pub reason: Reason,
@@ -270,7 +272,7 @@ impl Instance {
         &self.id
     }
 
-    /// The release it runs.
+    /// The group, which is the release that the instance runs.
     pub fn group(&self) -> &GroupName {
         &self.attributes.shared.group
     }
@@ -280,7 +282,7 @@ impl Instance {
         &self.address
     }
 
-    /// The revision of the first registration by its process.
+    /// The revision at which the process of the instance registered first.
     pub fn address_since(&self) -> Revision {
         self.address_since
     }
@@ -298,7 +300,7 @@ impl Instance {
         self.attributes.shared.may_take_address
     }
 
-    /// Its failure domain.
+    /// The failure domain of the instance.
     pub fn zone(&self) -> &Zone {
         &self.attributes.shared.zone
     }
@@ -308,7 +310,7 @@ impl Instance {
         self.attributes.metadata()
     }
 
-    /// A sentence about what its source has seen, such as a crash loop.
+    /// A sentence about a problem that the source of the instance has seen, such as a crash loop.
     pub fn problem(&self) -> Option<String> {
         let problem = quoted(self.metadata().get("trimtab.problem")?);
         Some(format!("Kubernetes reports {problem} for {}", self.id))
@@ -319,13 +321,13 @@ impl Instance {
         self.attributes.shared.metadata.bytes() + self.attributes.own_metadata.bytes()
     }
 
-    /// The identity that its certificate must prove. `None`: it serves plain
-    /// text.
+    /// The identity that the instance's certificate must prove. `None` if the instance serves
+    /// plain text.
     pub fn tls_identity(&self) -> Option<&TlsIdentity> {
         self.attributes.shared.tls_identity.as_ref()
     }
 
-    /// The identity of the client that registered it. Empty without TLS.
+    /// The identity of the client that registered the instance. Empty without TLS.
     pub fn registered_by(&self) -> &Identity {
         &self.attributes.shared.registered_by
     }
@@ -335,13 +337,13 @@ impl Instance {
         self.attributes.shared.origin.as_deref()
     }
 
-    /// Whether it comes from this source.
+    /// Whether the instance comes from this source.
     pub fn is_of_source(&self, source: &SourceName) -> bool {
         self.origin()
             .is_some_and(|origin| origin.from.source == *source)
     }
 
-    /// Its status, as callers see it.
+    /// The status of the instance, as callers see it.
     pub fn status(&self) -> Status {
         match self.declared_status {
             _ if self.force_drained || self.is_torn_down => Status::Draining,
@@ -358,7 +360,7 @@ impl Instance {
         (self.suspect_since.0 > 0).then_some(self.suspect_since)
     }
 
-    /// The capacity that it registered.
+    /// The capacity with which the instance registered.
     pub fn declared_capacity(&self) -> Capacity {
         self.attributes.shared.capacity
     }
@@ -376,7 +378,7 @@ impl Instance {
             .get()
     }
 
-    /// The key of its lease.
+    /// The key of the instance's lease.
     pub fn lease_key(&self, service: &ServiceName) -> LeaseKey {
         LeaseKey {
             service: service.clone(),

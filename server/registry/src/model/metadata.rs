@@ -20,7 +20,7 @@ pub const METADATA_BYTES_MAX: usize = 4_096;
 /// The key by which an instance says which version of HTTP it speaks.
 const PROTOCOL_KEY: &str = "trimtab.protocol";
 
-/// Ends each key and each value. It is not printable, so they cannot contain it.
+/// Ends each key and each value. Keys and values are printable, so they cannot contain it.
 const TERMINATOR: char = '\0';
 
 /// The version of HTTP that an instance speaks.
@@ -48,7 +48,7 @@ impl Protocol {
             .find(|protocol| protocol.as_str() == name)
     }
 
-    /// Its name in metadata.
+    /// The name of the protocol in metadata.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Http1 => "http1",
@@ -87,7 +87,7 @@ impl Metadata {
         iter::from_fn(move || Some((parts.next()?, parts.next()?)))
     }
 
-    /// The pairs of both. Their keys must differ.
+    /// The pairs of `self` and of `other`. No key may be in both.
     pub(crate) fn union(&self, other: &Self) -> Self {
         if other.is_empty() {
             return self.clone();
@@ -104,7 +104,7 @@ impl Metadata {
         Self::from_sorted(self.iter().filter(|pair| others.contains(pair)))
     }
 
-    /// The pairs that `subset` does not have. `None` if it has a pair that is not in `self`.
+    /// The pairs that `subset` does not have. `None` if `subset` has a pair that is not in `self`.
     pub(crate) fn without(&self, subset: &Self) -> Option<Self> {
         let mut removed = subset.iter().peekable();
 

@@ -20,7 +20,7 @@ pub struct NextStep {
     pub purpose: String,
     /// What to do.
     pub verb: Verb,
-    /// Empty if the verb needs no service, or if the operator must choose one.
+    /// The service. Empty if the verb needs no service, or if the operator must choose one.
     pub service: String,
     /// The group, instance or namespace. Empty if the verb needs none, or if the operator must
     /// choose one.
@@ -44,11 +44,11 @@ pub enum Verb {
     Shift,
     /// Give the target group all calls.
     Switch,
-    /// The same for a group that was rolled back or torn down.
+    /// Give the target group all calls, although it was rolled back or torn down.
     RetrySwitch,
     /// Take all calls from the target group.
     Rollback,
-    /// The same, although a newer release gets more calls.
+    /// Take all calls from the target group, although a newer release then gets more calls.
     ForceRollback,
     /// End the target group.
     Teardown,
@@ -64,21 +64,21 @@ pub enum Verb {
     RolloutStatus,
     /// Start a rollout of the target group.
     StartRollout,
-    /// The same for a group that was rolled back.
+    /// Start a rollout of the target group, although it was rolled back.
     RetryRollout,
     /// Wait for the end of the rollout of the target group.
     AwaitRollout,
     /// Make the next step of the rollout of the target group.
     Promote,
-    /// Make all its remaining steps.
+    /// Make all remaining steps of the rollout of the target group.
     PromoteAll,
-    /// Roll it back.
+    /// Roll back the rollout of the target group.
     Abort,
     /// List the sources.
     ListSources,
     /// Let the target namespace have instances of the service.
     AllowSource,
-    /// End that.
+    /// Stop the target namespace from having instances of the service.
     DenySource,
     /// End the revocation of an identity.
     RestoreIdentity,

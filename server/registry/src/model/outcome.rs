@@ -21,8 +21,8 @@ pub struct Applied {
     pub events: Vec<Event>,
 }
 
-/// The outcome of a command. `revision` is the log position of the change. If nothing
-/// changed, and in a dry run, it is that of the newest earlier change.
+/// The outcome of a command. `revision` is the log position of the change. If nothing changed, and
+/// in a dry run, `revision` is the position of the newest earlier change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The outcome of `Register`.
@@ -80,7 +80,7 @@ pub enum Outcome {
     Revoked {
         /// False if all identities were revoked, or restored, before.
         changed: bool,
-        /// The instances that they had registered. They are removed.
+        /// The instances that the revoked identities had registered. These instances are removed.
         removed: Vec<LeaseKey>,
     },
     /// The outcome of all commands about rollouts.
@@ -141,7 +141,7 @@ pub struct ExpiryResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Routed {
     /// The revision of the change. When nothing changed, and in a dry run,
-    /// that of the newest route among the services.
+    /// the revision of the newest route among the services.
     pub revision: Revision,
     /// The changes of the routes that changed, in the order of the request.
     pub changes: Vec<Arc<RouteChange>>,
@@ -158,7 +158,7 @@ pub enum Effect {
     Changed,
     /// The routes were already as requested.
     Unchanged,
-    /// An earlier command with the same request id changed them.
+    /// An earlier command with the same request id changed the routes.
     Replayed,
 }
 

@@ -10,12 +10,13 @@ const CHOSEN_BYTES_MAX: usize = 64;
 /// characters can move the cursor. Others reverse the direction of the text, end the line or are
 /// invisible.
 pub fn is_printable(character: char) -> bool {
-    // Each registration checks all its metadata, which is almost always ASCII.
+    // This shortcut saves time: each registration checks all its metadata, which is almost always
+    // ASCII.
     if character.is_ascii() {
         return !character.is_ascii_control();
     }
 
-    // U+200C and U+200D are missing here: they are part of words and emoji.
+    // U+200C and U+200D are invisible too, but are allowed, because words and emoji need them.
     let is_hidden = matches!(
         character,
         '\u{61c}'

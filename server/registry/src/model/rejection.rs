@@ -239,7 +239,7 @@ pub enum Rejection {
         bound: u64,
         /// What the user can do.
         remedy: String,
-        /// The action for that, if there is one.
+        /// The action that carries out the remedy, if there is one.
         verb: Option<Verb>,
     },
 
@@ -250,7 +250,7 @@ pub enum Rejection {
     InUse {
         /// The service.
         service: ServiceName,
-        /// The number of its instances.
+        /// The number of instances that the service has.
         instances: u32,
     },
 
@@ -266,7 +266,8 @@ pub enum Rejection {
         from: SourceNamespace,
     },
 
-    /// An id can belong to one source, or to instances that register themselves.
+    /// The instance id is in use by another owner. An id belongs either to one source or to
+    /// instances that register themselves.
     #[error(
         "instance {instance} of service {service} was registered in another way, or by another source: use another id"
     )]
@@ -358,7 +359,7 @@ impl Rejection {
         }
     }
 
-    /// What a client can do about it.
+    /// What a client can do about this rejection.
     pub fn kind(&self) -> RefusalKind {
         match self {
             Self::Invalid(_) => RefusalKind::Invalid,
@@ -471,7 +472,7 @@ pub enum NoWayBack {
         service: ServiceName,
         /// The newer release.
         group: GroupName,
-        /// The weight that it would get, in parts per 10,000.
+        /// The weight that the newer release would get, in parts per 10,000.
         weight: u32,
     },
     /// The earlier route has no ready instance.
@@ -534,12 +535,11 @@ pub enum Missing {
 /// What happened to a group of an earlier route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
-    /// It is being torn down.
+    /// The group is being torn down.
     Retiring,
-    /// It was torn down, or removed because there were too many groups.
+    /// The group was torn down, or removed because there were too many groups.
     Forgotten,
-    /// It was removed. Another group with the same name exists since this
-    /// revision.
+    /// The group was removed. Another group with the same name exists since this revision.
     Replaced(Revision),
 }
 

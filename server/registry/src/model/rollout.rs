@@ -27,15 +27,16 @@ pub const SAFE_SHARE_MAX: u32 = 2_500;
 /// The replicated state of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
-    /// The revision at which it started.
+    /// The revision at which the rollout started. It identifies the rollout.
     pub id: Revision,
-    /// The revision of its last change. A move of the leader must name it.
+    /// The revision of the rollout's last change. A move of the leader must name this revision, so
+    /// that a move that was decided before a change is refused.
     pub revision: Revision,
-    /// One for each service, sorted by service.
+    /// The canaries: one for each service, sorted by service.
     pub canaries: Vec<Canary>,
     /// The steps and options.
     pub plan: Plan,
-    /// The client that started it.
+    /// The client that started the rollout.
     pub author: Author,
     /// The reason for the start.
     pub reason: Reason,
@@ -45,33 +46,35 @@ pub struct Rollout {
     pub changed_at_ms: u64,
     /// The state.
     pub state: State,
-    /// Why it has this state.
+    /// Why the rollout is in its current state.
     pub finding: Finding,
-    /// An index into the steps of the plan. `None` before the first step. The number of steps if it
-    /// was done, and was then undone.
+    /// The current step, as an index into the steps of the plan. `None` before the first step. If
+    /// the rollout was done and was then undone, this is the number of steps.
     pub step: Option<u32>,
     /// The cause of the last planned pause that was ended in this step.
     pub resumed_from: Cause,
-    /// The revision of its last change of weights. 0: none.
+    /// The revision at which the rollout last changed weights. 0 if it has changed none.
     pub route_revision: Revision,
-    /// Whether it is done, and its controls are still to be torn down.
+    /// Whether the rollout is done, and its controls are still to be torn down.
     pub awaits_teardown: bool,
-    /// Whether it is done, and still steps back if a service gets worse.
+    /// Whether the rollout is done, and still steps back if a service gets worse.
     pub can_step_back: bool,
-    /// The position from which it has stepped back, until the share of its canaries rises again.
+    /// The position from which the rollout has stepped back. It is cleared when the share of the
+    /// canaries rises again.
     pub stepped_back_from: Option<u32>,
-    /// Whether its canaries have had all calls.
+    /// Whether the canaries have had all calls at some time.
     pub has_shipped: bool,
-    /// Whether an operator has promoted it although it had stopped for a worse service, or for a
-    /// suspected canary. It steps back no more for that cause.
+    /// Whether an operator has promoted the rollout although it had stopped for a worse service.
+    /// The rollout then no longer steps back for that cause.
     pub is_service_overruled: bool,
-    /// See `is_service_overruled`.
+    /// Whether an operator has promoted the rollout although it had stopped for a suspected canary.
+    /// The rollout then no longer steps back for that cause.
     pub is_suspicion_overruled: bool,
     /// The start of the current step, in milliseconds since the Unix epoch.
     pub step_started_at_ms: u64,
     /// The end of the output of a deploy job's last check.
     pub check_output: String,
-    /// Its newest changes that no webhook has received, oldest first.
+    /// The newest changes of the rollout that no webhook has received, oldest first.
     pub notifications: Vec<Notification>,
     /// The state of the leader's analysis at its last move. The state machine does not read it.
     pub checkpoint: Bytes,
@@ -86,22 +89,23 @@ pub struct Canary {
     pub group: GroupName,
     /// The other groups that had weight at the start.
     pub controls: Vec<GroupName>,
-    /// Their ready capacity before the first step.
+    /// The ready capacity of the controls before the first step.
     pub control_capacity: u64,
-    /// The calls before this time are the baseline, in milliseconds since the Unix epoch.
+    /// The end of the baseline, in milliseconds since the Unix epoch. Earlier calls belong to the
+    /// baseline.
     pub baseline_until_ms: u64,
     /// The newest restarts in the canary and its controls, oldest first.
     pub restarts: Vec<Restart>,
 }
 
-/// The state of a rollout. `Done` and the later ones are ends.
+/// The state of a rollout. In `Done` and the states below it, the rollout has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It waits for enough ready instances for the first step.
+    /// The rollout waits for enough ready instances for the first step.
     Starting,
     /// The leader makes the next step when this one has passed.
     Progressing,
-    /// It waits for an operator. A canary that is worse is still rolled back.
+    /// The rollout waits for an operator. A canary that is worse is still rolled back.
     Paused,
     /// The step has not passed in time. A canary that is worse is still rolled back.
     Held,
@@ -178,11 +182,11 @@ pub enum Action {
 pub enum Move {
     /// Keep the state.
     Stay,
-    /// Hold it, or update the cause of the hold.
+    /// Hold the rollout, or update the cause of the hold.
     Hold,
     /// End the hold.
     Continue,
-    /// Pause it as planned.
+    /// Pause the rollout as planned.
     Pause,
     /// Make the next step. After the last step, the rollout is done.
     Advance,
@@ -210,7 +214,7 @@ pub enum Move {
 }
 
 impl Rollout {
-    /// Whether it has not ended.
+    /// Whether the rollout has not ended.
     pub fn is_live(&self) -> bool {
         matches!(
             self.state,
@@ -218,22 +222,23 @@ impl Rollout {
         )
     }
 
-    /// Whether it only judges the share that its canary has. See [`Plan::keeps_weights`].
+    /// Whether the rollout only judges the share that its canary has. See [`Plan::keeps_weights`].
     pub fn is_bake(&self) -> bool {
         self.plan.keeps_weights
     }
 
-    /// Whether the leader has work to do for it.
+    /// Whether the leader has work to do for the rollout: an analysis or a teardown.
     pub fn is_open(&self) -> bool {
         self.is_judged() || self.awaits_teardown
     }
 
-    /// Whether the leader still analyses it: it is live, or it is done and can step back.
+    /// Whether the leader still analyses the rollout, which is live, or is done and can step back.
     pub fn is_judged(&self) -> bool {
         self.is_live() || self.can_step_back
     }
 
-    /// As `step`, but the number of steps while it is done.
+    /// The index of the current step, or the number of steps while the rollout is done. `None`
+    /// before the first step.
     pub fn position(&self) -> Option<u32> {
         match self.state {
             State::Done => Some(self.plan.steps.len() as u32),

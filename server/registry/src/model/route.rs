@@ -267,6 +267,8 @@ impl Route {
 /// because a canary with as many instances as its control would get half of the calls.
 pub(crate) fn even_share(ready_capacity: u64, others: u64) -> BasisPoints {
     let total = u128::from(ready_capacity) + u128::from(others);
+    // Half of the divisor is added before the division, which rounds to the nearest number. Both
+    // sides are doubled, so that this half is a whole number.
     let doubled = u128::from(ready_capacity) * u128::from(WHOLE) * 2;
     let nearest = (doubled + total).checked_div(2 * total).unwrap_or(0);
     BasisPoints(nearest.clamp(1, u128::from(WHOLE / 10)) as u16)

@@ -41,7 +41,7 @@ pub struct Rules(Arc<[Rule]>);
 /// Sends the calls that match a condition to one group, whatever its weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// The calls that it applies to.
+    /// The condition that selects the calls to which the rule applies.
     pub condition: Condition,
     /// The group that gets these calls.
     pub group: GroupName,
@@ -217,6 +217,7 @@ fn check_header_name(name: &str) -> Result<(), Invalid> {
     Err(Invalid::new("rules.header", name, rule))
 }
 
+/// Checks a value or a path prefix. `forbidden` has the characters that it must not contain.
 fn check_text(field: &str, text: &str, forbidden: &str) -> Result<(), Invalid> {
     let is_printable = text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
 

@@ -25,8 +25,8 @@ use crate::model::view::ServiceView;
 pub struct Service {
     pub(crate) name: ServiceName,
     pub(crate) revision: Revision,
-    /// `None` until an instance is READY, and while the last instances of a service that has ended
-    /// are leaving.
+    /// The current route. `None` until an instance is READY, and while the last instances of a
+    /// service that has ended are leaving.
     pub(crate) route: Option<Arc<Route>>,
     pub(crate) route_revision: Revision,
     /// The newest known route of the lost cluster. Set only while the current
@@ -43,7 +43,7 @@ pub struct Service {
     /// the group again.
     pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
     pub(crate) instances: Instances,
-    /// Oldest first.
+    /// The changes of the route that are kept, oldest first.
     pub(crate) history: VecDeque<Arc<RouteChange>>,
     /// The change that a rollback undoes if it names no group.
     pub(crate) last_raise: Option<LastRaise>,
@@ -53,7 +53,7 @@ pub struct Service {
     pub(crate) drains: BTreeMap<InstanceId, Drain>,
     /// Answered requests of operators, oldest first.
     pub(crate) requests: VecDeque<Arc<AnsweredRequest>>,
-    /// `requests` has every request that was answered after this revision.
+    /// The revision after which `requests` is complete. Earlier requests may have been dropped.
     pub(crate) requests_since: Revision,
     /// See [`ServiceView::address_reuse`].
     pub(crate) address_reuse: Revision,
@@ -106,11 +106,10 @@ impl Service {
     /// The state of a group, if it exists.
     pub fn group_state(&self, name: &GroupName) -> Option<GroupState> {
         let group = self.groups.get(name)?;
-        Some(if group.retiring {
-            GroupState::Retiring
-        } else {
-            self.state_for_callers(group)
-        })
+        if group.retiring {
+            return Some(GroupState::Retiring);
+        }
+        Some(self.state_for_callers(group))
     }
 
     /// The state of a group in views. A group stays rolled back during its teardown, so that it
@@ -353,6 +352,8 @@ impl Service {
         new: NewRoute,
         change: &Change,
     ) -> Arc<RouteChange> {
+        // When the calls of a single group are first split, the capacity of that group is what the
+        // whole load needs. It stays the baseline until one group has all calls again.
         self.baseline = match (self.carrying_alone(), new.route.weights.only()) {
             (_, Some(_)) => None,
             (Some(alone), None) => Some(self.ready_capacity(alone)),
@@ -509,10 +510,16 @@ impl Service {
         let weights = newest.weights.keep(can_take_calls)?;
         let reported = newest.route().keep_rules(can_take_calls).next(weights);
 
-        let is_restored = |weights| (weights, newest.policy) == (&route.weights, route.policy);
-        (!is_restored(&newest.weights) && !is_restored(&reported.weights)).then_some(reported)
+        // The report adds nothing if it equals the restored route, either as it was reported or
+        // without the groups that cannot take calls.
+        let has_same_weights = newest.weights == route.weights || reported.weights == route.weights;
+        if has_same_weights && newest.policy == route.policy {
+            return None;
+        }
+        Some(reported)
     }
 
+    /// Whether a group has a ready instance, and is neither rolled back nor being torn down.
     fn can_take_calls(&self, name: &GroupName, tallies: &BTreeMap<GroupName, Tally>) -> bool {
         let is_excluded = |group: &Group| group.retiring || group.rolled_back_by.is_some();
         !self.group(name).is_some_and(is_excluded)

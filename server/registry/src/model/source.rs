@@ -79,9 +79,9 @@ impl fmt::Display for SourceNamespace {
 /// Where a synced instance comes from.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
-    /// Its source and namespace.
+    /// The source and the namespace of the instance.
     pub from: SourceNamespace,
-    /// What runs it.
+    /// The workload that runs the instance.
     pub workload: Workload,
 }
 
@@ -99,6 +99,7 @@ impl fmt::Display for Origin {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Allowed {
     pub(crate) namespaces: Vec<SourceNamespace>,
-    /// Whether an operator has allowed or denied one. Reports of sources then add none.
+    /// Whether an operator has allowed or denied a namespace. Reports of sources then add no
+    /// namespace.
     pub(crate) is_confirmed: bool,
 }

@@ -70,7 +70,7 @@ pub(crate) use checked_text;
 
 /// The longest actor, in bytes.
 pub const ACTOR_BYTES_MAX: usize = 128;
-/// The longest identity, in bytes: that of a SPIFFE id.
+/// The longest identity, in bytes. This is the maximum length of a SPIFFE id.
 pub const IDENTITY_BYTES_MAX: usize = 2_048;
 /// The longest reason, in bytes.
 pub const REASON_BYTES_MAX: usize = 512;
@@ -179,7 +179,7 @@ impl Default for RequestId {
 pub struct Author {
     /// The name that the client gives for itself. It is not verified.
     pub actor: Actor,
-    /// What its certificate proves. Empty without TLS.
+    /// The identity that the client's certificate proves. Empty without TLS.
     pub identity: Identity,
 }
 

@@ -14,7 +14,7 @@ use crate::statistics::tally::PARTS_MAX;
 /// An instance may fail so many of its first calls.
 const FAILURES: u64 = 3;
 
-/// The same for all instances of a release, in the whole rollout.
+/// The most failures that are left out for all instances of a release, in the whole rollout.
 const FAILURES_MAX: u64 = 30;
 
 #[derive(Clone, PartialEq, Message)]
@@ -22,7 +22,7 @@ pub(crate) struct ColdStarts {
     /// The failures that were left out.
     #[prost(uint64, tag = "1")]
     pub(crate) failures: u64,
-    /// The calls since the last of them.
+    /// The calls since the last failure that was left out.
     #[prost(uint64, tag = "2")]
     pub(crate) later_calls: u64,
     /// How many more failures are left out for each instance that has had a call.
@@ -48,6 +48,7 @@ impl ColdStarts {
                 .errors
                 .min(*allowance)
                 .min(FAILURES_MAX.saturating_sub(self.failures));
+            // The first success ends the start of an instance, so its later failures count.
             *allowance = if load.successes() > 0 {
                 0
             } else {

@@ -22,16 +22,19 @@ pub(super) struct Baseline {
     /// The part of the calls that fail.
     #[prost(double, optional, tag = "1")]
     pub(super) failed: Option<f64>,
-    /// The mean, in milliseconds.
+    /// The mean latency, in milliseconds.
     #[prost(double, optional, tag = "2")]
     pub(super) latency: Option<f64>,
-    /// The first calls to the control: their failures, the latency of each method, and their time.
+    /// The failures among the first calls to the control.
     #[prost(message, required, tag = "3")]
     first_failures: Tally,
+    /// The latency of each method in the first calls.
     #[prost(btree_map = "string, message", tag = "4")]
     mix: BTreeMap<String, Tally>,
+    /// The intervals that the first calls have taken.
     #[prost(uint32, tag = "5")]
     first_intervals: u32,
+    /// The calls without a success among the first calls.
     #[prost(message, required, tag = "6")]
     first_unsuccessful: Tally,
     /// The part of the calls that failed in the median minute before the rollout.
@@ -69,8 +72,9 @@ impl Baseline {
         }
     }
 
-    /// Adds calls to the control from the first steps, until there are enough of them. They give
-    /// the mix of methods, and what the time before the rollout did not.
+    /// Adds calls to the control from the first steps, until there are enough of them. These first
+    /// calls give the mix of methods. They also give the failure rate and the latency, if the time
+    /// before the rollout had too few calls for that.
     pub(super) fn add_first_calls(
         &mut self,
         intervals: u32,
@@ -127,13 +131,14 @@ impl Baseline {
     /// were slower than the baseline, as a few long exports make them, they are scaled down to it.
     pub(super) fn latency_of(&self, table: &Table, settings: &Settings) -> Tally {
         let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
-        // A bake at a large share has no first calls.
+        // A bake at a large share has no first calls, and so no mix by which to weight the methods.
         if self.mix.is_empty() {
             return methods.map(|(_, latency)| latency).sum();
         }
 
         let first = self.mix_latency();
         let baseline = first.map(|first| first.min(self.latency.unwrap_or(first)));
+        // A call of a method that is usually twice as slow as the baseline counts as two calls.
         let weighted = methods.filter_map(|(method, latency)| {
             let weight = self.mix.get(method)?.mean()? / baseline?;
             Some(Tally::new(latency.total, weight * latency.calls))

@@ -13,8 +13,9 @@ use crate::step::{MINUTE, SETTLING};
 /// The control's calls without a success, against those of the canary.
 const CONTROL_FAULTS: Threshold = Threshold::new(1.5, 0.01);
 
-/// A trait may have been removed on purpose. So no lost trait justifies a rollback to a control
-/// with more calls without a success than this.
+/// A canary's wrong responses outweigh the control's calls without a success only up to this
+/// fraction. The canary may have removed a trait on purpose, and that must not cause a rollback to
+/// a control that fails many calls.
 const FAULTS_DESPITE_TRAITS_MAX: f64 = 0.05;
 
 /// All calls without a success after a step back, against those before it.
@@ -29,19 +30,22 @@ const CHANCE_OF_UNDO: f64 = 0.01;
 struct Compared {
     /// The part of the calls without a success.
     unsuccessful: Sides<f64>,
-    /// The same without the redirects and client errors that the service has always had. `None`:
-    /// the release had no call.
+    /// The fraction of the calls without a success, less the redirects and client errors that the
+    /// service has always had. `None` if the release had no call.
     harm: Sides<Option<f64>>,
     /// The probability that an equal control would look so bad.
     chance: f64,
 }
 
 impl Health {
-    /// Says in what the control is worse than the canary. A slow answer is better than an error, so
-    /// its latency does not count if the `canary_fails`. The canary's `wrong_responses` may be
-    /// errors with the status 200, so a few errors of the control do not count against more of
-    /// them. In the same way, the control's `loss` of a trait counts only if it harms more calls
-    /// than the canary does.
+    /// Describes in what the control is worse than the canary, if it is.
+    ///
+    /// If the `canary_fails`, the control's latency does not count, because a slow answer is better
+    /// than an error.
+    ///
+    /// The canary's `wrong_responses` may be errors with the status 200. So a few errors of the
+    /// control do not count if the canary has more wrong responses. In the same way, the control's
+    /// `loss` of a trait counts only if it harms more calls than the canary does.
     pub(crate) fn worse_control(
         &self,
         context: &Context<'_>,
@@ -59,11 +63,15 @@ impl Health {
             return Some(loss.message);
         }
 
-        let problem = match self.state.control_problem.as_str() {
-            "" if canary_fails => None,
-            "" => self.slow_control(context),
-            _ if self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_TRAITS_MAX) => None,
-            problem => Some(problem.to_owned()),
+        let stored_problem = &self.state.control_problem;
+        let problem = if !stored_problem.is_empty() {
+            let is_outweighed =
+                self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_TRAITS_MAX);
+            (!is_outweighed).then(|| stored_problem.clone())
+        } else if canary_fails {
+            None
+        } else {
+            self.slow_control(context)
         };
         problem.or_else(|| self.harm_of_step_back(context))
     }
@@ -101,27 +109,30 @@ impl Health {
             return None;
         }
 
-        let since = self.unsuccessful(MINUTE);
-        let usual = self.state.baseline.client_faults();
+        let last_minute = self.unsuccessful(MINUTE);
+        let usual_faults = self.state.baseline.client_faults();
 
-        let is_worse = since.mean()? - usual > STEP_BACK_FAULTS.above(before.mean()? - usual)
-            && since.to_rate().chance_above(before.to_rate()) < CHANCE_OF_UNDO;
+        let is_worse = last_minute.mean()? - usual_faults
+            > STEP_BACK_FAULTS.above(before.mean()? - usual_faults)
+            && last_minute.to_rate().chance_above(before.to_rate()) < CHANCE_OF_UNDO;
         is_worse.then(|| {
             format!(
                 "{} has had no success in {} of its calls since {} got more of them, and in {} before",
                 context.canary.service,
-                percent(since.to_rate().part()),
+                percent(last_minute.to_rate().part()),
                 context.canary.control_names(),
                 percent(before.to_rate().part()),
             )
         })
     }
 
-    /// Finds out whether the control has clearly more calls without a success than the canary. Only
-    /// a whole minute ends that. If the control has no calls, its last known rate counts.
+    /// Finds out whether the control has clearly more calls without a success than the canary, and
+    /// stores that in the state. The finding is cleared only after a whole minute within the
+    /// threshold. If the control has no calls, its last known rate counts.
     pub(super) fn compare_control(&mut self, context: &Context<'_>) {
-        // To refuse a move back needs less proof than to make one. During a step back, chance would
-        // undo a right one at this level.
+        // Refusing a step back needs less proof than making one, so the weaker level
+        // `CHANCE_OF_REFUSAL` applies while a step back may be near. It does not apply during a
+        // step back, where chance would often undo a step back that was right.
         let may_step_back = context.rollout.stepped_back_from.is_none()
             && self.assess(context).classification > Classification::NotJudged;
 
@@ -129,8 +140,10 @@ impl Health {
         let worse = if minute.is_control_worse(CHANCE) {
             Some(minute)
         } else if may_step_back {
-            Some(self.compare_sides(SETTLING))
-                .filter(|minutes| minutes.is_control_worse(CHANCE_OF_REFUSAL))
+            let minutes = self.compare_sides(SETTLING);
+            minutes
+                .is_control_worse(CHANCE_OF_REFUSAL)
+                .then_some(minutes)
         } else {
             None
         };
@@ -166,16 +179,17 @@ impl Health {
         let failed: Sides<Breakdown> =
             Sides::from_fn(|side| periods.clone().map(|period| &period.failed[side]).sum());
 
-        // One bad machine of the control must not protect a bad canary.
+        // The control is compared without its worst part. Otherwise one bad machine would make the
+        // control look worse, and protect a bad canary from its rollback.
         let [unsuccessful, failed] = [&all, &failed]
             .map(|sides| Sides::new(sides.canary.all, sides.control.without_worst()));
         let chance =
             |sides: Sides<Tally>| sides.control.to_rate().chance_above(sides.canary.to_rate());
 
-        let usual = self.state.baseline.client_faults();
+        let usual_faults = self.state.baseline.client_faults();
         Compared {
             harm: Sides::from_fn(|side| {
-                let unusual = unsuccessful[side].mean()? - usual;
+                let unusual = unsuccessful[side].mean()? - usual_faults;
                 Some(unusual.max(failed[side].mean().unwrap_or(0.0)))
             }),
             chance: chance(unsuccessful).min(chance(failed)),

@@ -14,10 +14,12 @@ use crate::sides::Side;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, LONG_WINDOW};
 
-/// Fewer successes can halve by chance. So a quiet service is judged by several intervals.
+/// A smaller number of successes can halve by chance. So a quiet service is judged by as many
+/// intervals as usually have this many successes.
 const EXPECTED_MIN: f64 = 10.0;
 
-/// The `calls` of these tallies are the intervals that had a call.
+/// The successes of a service for each interval. The `calls` of these tallies are not calls, but
+/// the number of intervals that had a call.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Successes {
     /// The successes of the last minutes.
@@ -72,14 +74,14 @@ impl Successes {
         let memory = (1.0 - usual / EXPECTED_MIN).clamp(0.0, 1.0 - 1.0 / EXPECTED_MIN);
         self.recent = self.recent * memory + Tally::new(successes, 1.0);
         let have_halved = self.recent.mean() < Some(usual / 2.0);
-        let more = client_errors - self.usual_client_errors.mean().unwrap_or(0.0);
+        let extra_errors = client_errors - self.usual_client_errors.mean().unwrap_or(0.0);
 
         self.usual = self.usual * DECAY + Tally::new(successes, 1.0);
         self.usual_client_errors =
             self.usual_client_errors * DECAY + Tally::new(client_errors, 1.0);
 
         if have_halved && !settings.is_ignored {
-            more.max(0.0)
+            extra_errors.max(0.0)
         } else {
             0.0
         }

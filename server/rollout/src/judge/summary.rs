@@ -78,8 +78,9 @@ pub(super) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> Stri
     let has_metrics = services
         .iter()
         .any(|service| service.metrics.has_instances());
-    // A signal that has not passed although it was judged could not stop the rollout, because the
-    // control was worse. The sentence above says that.
+    // Only signals that were not judged count as unknown. If a signal was judged and has not
+    // passed, it could not stop the rollout because the control was worse, and the sentence about
+    // the rollback already says that.
     unknown.retain(|signal| {
         let mut results = bakes.iter().flat_map(|bake| &bake.signals);
         results

@@ -14,8 +14,9 @@ use trimtab_load::window::Window;
 use crate::sides::Side;
 use crate::step::{LONG_WINDOW, MINUTE};
 
-/// After so many lower scrapes in a row, the process is taken to have restarted. Before that, they
-/// may be from another worker, and a difference to them would be false.
+/// A scrape is lower if its counters are below those of the last scrape. After this many lower
+/// scrapes in a row, the process is taken to have restarted. Until then they are dropped, because
+/// they may be from another worker, and a difference between two workers would be false.
 const LOWER_SCRAPES_MAX: u32 = 2;
 
 /// An instance with more lower scrapes in the window has several workers on one port.
@@ -24,7 +25,8 @@ const DROPPED_MAX: u32 = 10;
 /// An instance is unreadable after so many failed scrapes in a row.
 const FAILED_MIN: u32 = 3;
 
-/// No instance serves more calls between two scrapes. So sums over hours do not overflow.
+/// No instance serves this many calls between two scrapes. A larger growth is dropped, so that sums
+/// over hours do not overflow.
 const CALLS_MAX: u64 = 1 << 28;
 
 #[derive(Debug)]
@@ -35,14 +37,16 @@ pub(super) struct Scraped {
     pub(super) is_costly: bool,
     /// The error of the last scrape that failed.
     pub(super) error: Option<ScrapeError>,
-    /// The levels need one minute more than the sums.
+    /// The scrapes of each interval. The window is a minute longer than the sums need, for the
+    /// levels.
     pub(super) window: Window<Entry>,
     last: Option<(Duration, Scrape)>,
     lower_scrapes: u32,
     failed_in_a_row: u32,
     current: Entry,
     calls: Table,
-    /// Its part of the calls that callers have reported since the last scrape that counted.
+    /// This instance's part of the calls that callers have reported since the last scrape that
+    /// counted. It is used if the instance does not count calls itself.
     reported: f64,
 }
 
@@ -107,12 +111,12 @@ impl Scraped {
                 .filter(|(metric, _)| !metric.is_counter()),
         );
 
-        if let Some((then, earlier)) = &self.last {
+        if let Some((earlier_at, earlier)) = &self.last {
             let growth = scrape
                 .since(earlier)
                 .filter(|growth| growth.calls.rows().all(|row| row.sums.calls < CALLS_MAX));
             if let Some(growth) = growth {
-                entry.seconds += at.saturating_sub(*then).as_secs_f64();
+                entry.seconds += at.saturating_sub(*earlier_at).as_secs_f64();
                 entry.calls += growth
                     .served
                     .map_or(self.reported, |_| growth.calls.calls() as f64);

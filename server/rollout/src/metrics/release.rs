@@ -22,8 +22,9 @@ pub(crate) struct Release {
     pub(crate) problem: Option<String>,
     /// Whether the problems concern most instances, so that the metrics cannot be used.
     pub(crate) is_unusable: bool,
-    /// Sums over the instances: in the window, and in its last interval.
+    /// The sums over the instances in the whole window.
     pub(crate) window: Usage,
+    /// The sums over the instances in the last interval.
     pub(crate) latest: Usage,
     /// The time that the scrapes of the window cover.
     pub(crate) seconds: f64,
@@ -83,6 +84,8 @@ impl Release {
         release.is_unusable =
             failed > answered || answered == 0 || 2 * with_workers > release.instances;
 
+        // The problem names an instance that is unreadable now, if there is one. Errors are no
+        // problem while most scrapes succeed and each instance can be read.
         let errors = instances.clone().filter_map(|(id, instance)| {
             Some((instance.is_unreadable(), id, instance.error.as_ref()?))
         });
@@ -93,23 +96,18 @@ impl Release {
         }
 
         for metric in Metric::LEVELS {
-            let all: Vec<_> = instances
+            let instance_levels: Vec<_> = instances
                 .clone()
                 .filter_map(|(_, instance)| levels(instance, metric, intervals))
                 .collect();
-            let median = |of: fn(&Level) -> f64| median(all.iter().map(of));
-            if let (Some(first), Some(recent), Some(now)) = (
-                median(|level| level.first),
-                median(|level| level.recent),
-                median(|level| level.now),
-            ) {
-                release.levels.insert(metric, Level { first, recent, now });
+            if let Some(level) = median_level(&instance_levels) {
+                release.levels.insert(metric, level);
             }
         }
         release
     }
 
-    /// Whether it is a JVM that has not compiled its code yet.
+    /// Whether the release is a JVM that has not compiled its code yet.
     pub(crate) fn is_compiling(&self) -> bool {
         let counters = &self.window.counters;
         let both = counters
@@ -159,7 +157,17 @@ impl Usage {
     }
 }
 
-/// In a short window, a fifth of it stands for the minute.
+/// The median of each of the three values. `None` without levels.
+fn median_level(levels: &[Level]) -> Option<Level> {
+    Some(Level {
+        first: median(levels.iter().map(|level| level.first))?,
+        recent: median(levels.iter().map(|level| level.recent))?,
+        now: median(levels.iter().map(|level| level.now))?,
+    })
+}
+
+/// The levels of a gauge of one instance. Each level is the lowest value in a minute, or in a fifth
+/// of the window if that is shorter. `None` if the window has too few values.
 fn levels(instance: &Scraped, metric: Metric, intervals: u32) -> Option<Level> {
     let entries = instance.window.last(intervals);
     let values: Vec<_> = entries

@@ -5,7 +5,8 @@ use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move};
 use super::{Action, Decided, Situation, add_sentences};
 use crate::step::WAIT_MAX;
 
-/// Some waits of a rollout have no limit while calls are missing. A script must get an answer.
+/// The longest wait of a bake. Some waits of a rollout have no limit while calls are missing, but
+/// the script that has started a bake must get an answer.
 const WAITED_MAX: u32 = 2 * WAIT_MAX;
 
 pub(super) fn decide(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
@@ -18,14 +19,16 @@ pub(super) fn decide(situation: &Situation<'_>, (action, finding): Decided) -> D
     };
 
     let is_over = match action {
-        // Without a baseline the bake cannot pass. It needs a minute to see if the control fails.
+        // Without a baseline the bake cannot pass, so it ends early. It still runs for a minute, to
+        // see whether the control fails.
         Action::Run | Action::Wait(_) if missing_baseline.is_some() => situation.has_seen_a_minute,
         Action::Run => false,
         Action::Wait(limit) => situation.past.waited_intervals > limit.min(WAITED_MAX),
         _ => true,
     };
 
-    // A script rolls back after most other verdicts, so it must learn this one first.
+    // A worse control takes precedence over all other verdicts. A script rolls back after most of
+    // those, which would give all calls to that control.
     let mut services = situation.services.iter();
     if let Some(control) = situation.worse_control()
         && (is_over || services.any(|service| service.is_control_the_cause()))

@@ -29,14 +29,18 @@ pub(super) struct Calls {
     /// The calls that the canary has served, and those that its whole share would have been.
     #[prost(message, required, tag = "1")]
     served: Tally,
-    /// The mean and the variance of its calls, if it served just enough.
+    /// The calls that the canary would be expected to have, if it served only [`SERVED_MIN`] of its
+    /// share.
     #[prost(double, tag = "2")]
     least: f64,
+    /// The variance of the number of calls in `least`.
     #[prost(double, tag = "3")]
     variance: f64,
-    /// The latest intervals in which it has served too few, and the message about them.
+    /// The number of intervals in which the canary has served too few calls, since that suspicion
+    /// began.
     #[prost(uint32, tag = "4")]
     short_intervals: u32,
+    /// The message that the canary serves too few calls. Empty if it serves enough.
     #[prost(string, tag = "5")]
     shortfall: String,
 }
@@ -97,8 +101,10 @@ impl Calls {
         }
 
         let canary_calls = begun_calls(canary);
-        let all = canary_calls + begun_calls(control);
+        let total_calls = canary_calls + begun_calls(control);
         let share = context.step.part();
+        // The odds that a counted call is one of the canary. They follow from the shares, and from
+        // the fraction of each release's calls that is counted.
         let odds = share / (1.0 - share) * canary.coverage / control.coverage;
         let [expected, least] = [odds, SERVED_MIN * odds].map(|odds| odds / (1.0 + odds));
 
@@ -107,9 +113,9 @@ impl Calls {
         } else {
             1.0
         };
-        self.served = self.served * decay + Tally::new(canary_calls, all * expected);
-        self.least = self.least * decay + all * least;
-        self.variance = self.variance * decay + all * least * (1.0 - least);
+        self.served = self.served * decay + Tally::new(canary_calls, total_calls * expected);
+        self.least = self.least * decay + total_calls * least;
+        self.variance = self.variance * decay + total_calls * least * (1.0 - least);
 
         let surplus = self.served.total - self.least;
         let noise = 2.0 * self.variance.max(0.0).sqrt() + 3.0;
@@ -123,7 +129,8 @@ impl Calls {
                 self.served.calls,
             );
         } else if surplus > noise || self.short_intervals < SETTLING {
-            // After a shortfall has lasted, only clearly enough calls end the suspicion.
+            // A short shortfall ends as soon as the calls are within the noise. After a shortfall
+            // has lasted, only clearly enough calls end the suspicion.
             self.short_intervals = 0;
             self.shortfall = String::new();
         }
@@ -181,8 +188,9 @@ fn silence(context: &Context<'_>) -> Option<Assessment> {
     Some(Assessment::new(classification, message))
 }
 
-/// With several workers on one port, a scrape counts only the calls of one of them. A sum over
-/// workers falls when one of them crashes.
+/// The answer if the canary's calls come from scrapes that cannot be used. With several workers on
+/// one port, a scrape counts only the calls of one worker. And a sum over workers falls when one of
+/// them crashes.
 fn broken_counts(context: &Context<'_>) -> Option<Assessment> {
     let are_broken = context.origin == Origin::Instances && context.metrics.canary.is_unusable;
     are_broken.then(|| {
@@ -200,8 +208,9 @@ fn broken_counts(context: &Context<'_>) -> Option<Assessment> {
     })
 }
 
-/// After five times its time, or five minutes, a step passes with fewer calls. But a canary that
-/// has had none gets no large share.
+/// The answer if the canary has had too few calls in this step. After five times the planned time
+/// of a step, or after five minutes, the step passes with fewer calls. But a canary that has had no
+/// call at all does not get a large share.
 fn too_few(context: &Context<'_>) -> Option<Assessment> {
     let plan = &context.rollout.plan;
     let calls = context.calls.canary;
@@ -210,7 +219,8 @@ fn too_few(context: &Context<'_>) -> Option<Assessment> {
     }
 
     let is_next_safe = plan.share(context.step.index + 1) <= SAFE_SHARE_MAX;
-    // A quiet service would wait for nothing here, and the baseline guards the next step.
+    // The next share is still small, and the comparison with the baseline guards it. So a quiet
+    // service does not have to wait for calls here.
     if is_next_safe && context.has_baseline {
         return None;
     }

@@ -36,7 +36,8 @@ pub(super) struct Totals {
     pub(super) canary: Breakdown,
     #[prost(message, required, tag = "2")]
     pub(super) control: Tally,
-    /// The faults of the canary that were within the threshold, in its calls that had one.
+    /// The most faults that the threshold tolerates, and the canary's calls that they refer to.
+    /// Calls from before the control's first call have no threshold, and are left out.
     #[prost(message, required, tag = "3")]
     tolerated: Tally,
 }
@@ -82,10 +83,11 @@ impl Count {
         is_due && is_rare && self.step.is_worse()
     }
 
-    /// Forgets all parts but those that speak most against the canary.
+    /// Keeps only `count` parts: in the test those that explain most of the evidence, and in the
+    /// totals those with most faults.
     pub(super) fn keep_worst(&mut self, count: usize) {
         self.test.keep_worst(count);
-        self.step.canary.keep_worst(count);
+        self.step.canary.keep_largest_totals(count);
     }
 }
 

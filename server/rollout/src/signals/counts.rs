@@ -31,11 +31,19 @@ use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, PARTS_MAX, Tally, describe_part, is_set_of_users};
 use crate::step::{DECAY, MINUTE, Phase};
 
-/// A checkpoint is stored often, so it has only so many methods, and so many parts of each count.
+/// A checkpoint is stored often and must be small. So it keeps at most this many methods, and this
+/// many parts of each count.
 const STORED_MAX: usize = 3;
 
 /// In an interval with fewer calls, the weights say more about the shares than the calls do.
 const FEW_CALLS: u64 = 20;
+
+/// The calls that are divided by the weights in an interval with few calls. The number is so large
+/// that leaving out the calls of one part does not change the proportion.
+const NOMINAL_CALLS: f64 = 1e9;
+
+/// Evidence that has risen is stored at once if it is above this value.
+const STORED_EVIDENCE_MIN: f64 = 0.5;
 
 /// The weight of the evidence of all calls, and that of all methods together.
 #[derive(Clone, Copy, Debug)]
@@ -55,10 +63,12 @@ pub(super) struct Counts {
     outliers: Sides<Outliers>,
     /// The control's faults of the last minutes, by set of sticky users.
     control_users: Breakdown,
-    /// The canary's faults in this step: by method and status, by caller, and the calls that found
-    /// it unreachable. They explain a verdict.
+    /// The canary's faults in this step, by method and status. Like the next two fields, they only
+    /// serve to explain a verdict.
     statuses: Table,
+    /// The canary's faults in this step, by caller.
     identities: BTreeMap<String, u64>,
+    /// The calls of this step that found the canary unreachable.
     unreachable: u64,
 }
 
@@ -91,7 +101,7 @@ impl Comparison for Counts {
             return Assessment::new(Classification::NotJudged, message);
         }
 
-        let before = self.evidence(context).0;
+        let (evidence_before, _) = self.evidence(context);
         if interval.calls() > 0 {
             self.add_all(context, interval);
             self.add_methods(context, interval);
@@ -106,7 +116,7 @@ impl Comparison for Counts {
             self.not_worse(context)
         };
         assessment.evidence = evidence;
-        assessment.must_store = evidence > before.max(0.5);
+        assessment.must_store = evidence > evidence_before.max(STORED_EVIDENCE_MIN);
         assessment
     }
 
@@ -120,7 +130,7 @@ impl Comparison for Counts {
         for count in state.methods.values_mut().chain([&mut state.all]) {
             count.keep_worst(STORED_MAX);
         }
-        state.bake.failures.keep_worst(STORED_MAX);
+        state.bake.failures.keep_largest_totals(STORED_MAX);
         state.encode_to_vec()
     }
 }
@@ -176,7 +186,8 @@ impl Counts {
         }
 
         match self.last_minute.newest_mut() {
-            // Silence must not push faults out of the window.
+            // While the service is silent, an interval is merged into the newest one. Otherwise
+            // nearly empty intervals would push the faults out of the window.
             Some(newest) if context.clock.silent > 0 => newest.merge(&totals),
             _ => drop(self.last_minute.push(totals)),
         }
@@ -191,7 +202,8 @@ impl Counts {
         }
     }
 
-    /// One faulty instance of the control, or one of its sticky users, must not hide a bad canary.
+    /// Returns the control's faults without its outlier. One faulty instance of the control, or one
+    /// set of its sticky users, would raise the tolerated rate and hide a bad canary.
     fn without_outlier(&mut self, control: &Breakdown) -> Tally {
         let mut recent = control.clone();
         recent.parts.retain(|part, _| is_set_of_users(*part));
@@ -213,18 +225,20 @@ impl Counts {
         calls: Sides<f64>,
     ) -> Sides<f64> {
         // Above the bake, load alone can make the canary fail some calls, but hardly most of them.
+        // So an interval there is evidence only if more than half of the last minute's calls had a
+        // fault.
         if context.step.phase > Phase::Bake && self.minute().canary.all.mean() <= Some(0.5) {
             return Sides::default();
         }
 
-        // With few calls, one release often has none, and the test would learn nothing. The weights
-        // then stand for a number of calls from which leaving out some makes no difference.
+        // With few calls, one release often has none, and the test would learn nothing. So the
+        // proportion is taken from the weights instead of the calls.
         let is_sticky = Side::BOTH
             .iter()
             .any(|side| interval.sides[*side].load.sticky_calls > 0);
         if interval.calls() < FEW_CALLS && !is_sticky && context.origin != Origin::Instances {
             let share = context.step.part();
-            return Sides::new(share, 1.0 - share).map(|part| 1e9 * part);
+            return Sides::new(share, 1.0 - share).map(|part| NOMINAL_CALLS * part);
         }
         calls
     }
@@ -244,7 +258,8 @@ impl Counts {
             .into_iter()
             .flat_map(|side| tables[side].methods())
         {
-            // Each replica chooses its methods, and can replace them.
+            // Each replica chooses which methods it counts, and can replace them. So more than
+            // `METHODS_MAX` names can appear here.
             let has_room = methods.len() < 5 * METHODS_MAX;
             if !methods.contains_key(&**name) && has_room && !self.settings.ignores(name) {
                 methods.entry(name.to_string()).or_default().begin_step();
@@ -273,17 +288,20 @@ impl Counts {
 
     /// The strongest evidence, with its method unless it is that of all calls.
     fn evidence(&self, context: &Context<'_>) -> (f64, Option<&str>) {
-        let mut strongest = (self.weights.all * self.state.all.test.evidence(), None);
+        let mut strongest = self.weights.all * self.state.all.test.evidence();
+        let mut strongest_method = None;
         for (method, count) in &self.state.methods {
             let evidence = self.weights.methods / METHODS_MAX as f64 * count.test.evidence();
-            if evidence > strongest.0 {
-                strongest = (evidence, Some(method.as_str()));
+            if evidence > strongest {
+                strongest = evidence;
+                strongest_method = Some(method.as_str());
             }
         }
 
-        // More services must not cause more false rollbacks.
-        strongest.0 /= context.rollout.canaries.len() as f64;
-        strongest
+        // Each service is another chance for a false rollback, so the evidence is divided by the
+        // number of services (a Bonferroni correction).
+        strongest /= context.rollout.canaries.len() as f64;
+        (strongest, strongest_method)
     }
 
     fn worse_rare_method(&self, context: &Context<'_>) -> Option<&str> {
@@ -370,7 +388,8 @@ impl Counts {
                 None => "chance can explain that it is beyond the threshold".to_owned(),
             });
         }
-        if let (Fault::Failure, cold @ 1..) = (self.fault, context.cold_failures) {
+        let cold = context.cold_failures;
+        if self.fault == Fault::Failure && cold > 0 {
             assessment.remark(&format!(
                 "{cold} failures among the first calls of new instances do not count"
             ));

@@ -25,10 +25,15 @@ use crate::statistics::sign_test;
 use crate::statistics::tally::{Breakdown, Tally, instance_part};
 use crate::step::{LONG_WINDOW, Phase};
 
-/// Outside the bake the releases are not comparable: first the canary is cold, and later each of
-/// its instances has more load. The ratio there is at least the first number from a share of 25 %
-/// until the bake, and otherwise the second.
-const RATIOS_OUTSIDE_BAKE: (f64, f64) = (2.0, 10.0);
+/// The least ratio of the threshold outside the bake. The releases are not comparable there: first
+/// the canary is cold, and later each of its instances has more load.
+const RATIO_OUTSIDE_BAKE: f64 = 10.0;
+
+/// The least ratio in the steps before the bake that have a share of at least 25 %.
+const RATIO_NEAR_BAKE: f64 = 2.0;
+
+/// An instance is proven slower than the others if the sign test gives less than this chance.
+const SLOW_INSTANCE_CHANCE: f64 = 1e-3;
 
 /// Percentiles and single methods are noisier than the mean, so their ratio is higher by this.
 const DETAIL_FACTOR: f64 = 1.25;
@@ -52,7 +57,7 @@ struct StepWindows {
     all: Series,
     methods: BTreeMap<Method, Series>,
     tails: Tails,
-    /// The canary's, by instance.
+    /// The canary's latencies in each interval, by instance.
     instances: Window<Breakdown>,
     /// The time in flight for each call, for callers that report no latencies.
     estimate: Series,
@@ -82,22 +87,26 @@ impl Comparison for Latency {
 
         let outlier = self.slow_instance(context);
         self.leave_out_worst_instance(&mut compared, outlier.clone());
-        // Methods and percentiles are not known for each instance.
+        // Methods and percentiles are not known for each instance, so a slow instance cannot be
+        // left out of them. While there is one, these details are at most inconclusive.
         detail.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
 
-        let mut all = vec![compared];
+        let mut comparisons = vec![compared];
+        // The percentiles are of all calls. They cannot be compared if the plan ignores some
+        // methods.
         if self.settings.ignored_methods.is_empty() {
             let means = || self.step.all.kindest(context, &mean).values(0..u32::MAX);
-            all.extend(self.step.tails.compare(context, &detail, means));
+            comparisons.extend(self.step.tails.compare(context, &detail, means));
         }
 
-        // The mix within "other" can differ between the releases.
+        // The method "other" is not compared, because its mix of calls can differ between the
+        // releases.
         let methods = self
             .step
             .methods
             .iter()
             .filter(|(name, _)| &***name != method::OTHER);
-        all.extend(methods.filter_map(|(name, series)| {
+        comparisons.extend(methods.filter_map(|(name, series)| {
             let rule = Rule {
                 name: name.to_string(),
                 subject: format!("mean latency for `{name}`"),
@@ -107,14 +116,15 @@ impl Comparison for Latency {
             series.compare(context, &rule)
         }));
 
-        let is_cold = all.iter().any(|compared| {
+        // The canary is cold if a value passes only because of the allowance for compiling.
+        let is_cold = comparisons.iter().any(|compared| {
             compared.metric.canary() > compared.metric.threshold() - mean.allowance
                 && !compared.metric.is_beyond
         });
         let obstacle =
             "the canary is slower, but its JVM still compiles. Its extra CPU time explains that";
         self.verdict
-            .judge(context, all, is_cold.then(|| obstacle.to_owned()))
+            .judge(context, comparisons, is_cold.then(|| obstacle.to_owned()))
     }
 }
 
@@ -172,8 +182,8 @@ impl Latency {
     fn rule(&self, context: &Context<'_>) -> Rule {
         let ratio = match context.step.phase {
             Phase::Bake => 1.0,
-            Phase::BeforeBake if context.step.share >= SAFE_SHARE_MAX => RATIOS_OUTSIDE_BAKE.0,
-            _ => RATIOS_OUTSIDE_BAKE.1,
+            Phase::BeforeBake if context.step.share >= SAFE_SHARE_MAX => RATIO_NEAR_BAKE,
+            _ => RATIO_OUTSIDE_BAKE,
         };
         let threshold = self.settings.threshold.at_least(Threshold::new(ratio, 0.0));
         Rule {
@@ -191,8 +201,8 @@ impl Latency {
 
         let instances: Breakdown = self.step.instances.iter().sum();
         let means = instances.without_worst().mean().zip(instances.all.mean());
-        let part = means.map_or(1.0, |(rest, all)| rest / all);
-        let without_worst = Sides::new(part * mean.metric.canary(), mean.metric.control());
+        let factor = means.map_or(1.0, |(rest, all)| rest / all);
+        let without_worst = Sides::new(factor * mean.metric.canary(), mean.metric.control());
 
         if !mean.rule.is_beyond(without_worst) {
             let otherwise = || "it is within the threshold without its slowest instance".to_owned();
@@ -204,25 +214,24 @@ impl Latency {
     /// Names an instance of the canary that is proven to be slower than the others.
     fn slow_instance(&self, context: &Context<'_>) -> Option<String> {
         let window = &self.step.instances;
+        // The instance takes the place of the canary, and the other instances that of the control.
         let means = |latencies: &Breakdown, part| {
-            Sides::new(
-                latencies.parts.get(&part)?.mean(),
-                latencies.without(part).mean(),
-            )
-            .both()
+            let instance = latencies.parts.get(&part)?.mean();
+            let others = latencies.without(part).mean();
+            Sides::new(instance, others).both()
         };
 
         let all: Breakdown = window.iter().sum();
         let part = all.worst()?;
         let Sides {
-            canary: own,
+            canary: slowest,
             control: others,
         } = means(&all, part)?;
 
         let intervals =
             || -> Vec<_> { window.iter().filter_map(|each| means(each, part)).collect() };
-        let is_proven =
-            own > self.settings.threshold.above(others) && sign_test::chance(&intervals()) < 1e-3;
+        let is_proven = slowest > self.settings.threshold.above(others)
+            && sign_test::chance(&intervals()) < SLOW_INSTANCE_CHANCE;
         if !is_proven {
             return None;
         }
@@ -233,9 +242,10 @@ impl Latency {
             .iter()
             .map(|instance| instance.id())
             .find(|id| instance_part(id) == part)?;
-        let [own, others] = [own, others].map(|mean| format_value(MetricUnit::Milliseconds, mean));
+        let slowest = format_value(MetricUnit::Milliseconds, slowest);
+        let others = format_value(MetricUnit::Milliseconds, others);
         Some(format!(
-            "instance {id} takes {own}, and the other instances {others}. To go on without it: \
+            "instance {id} takes {slowest}, and the other instances {others}. To go on without it: \
              trimtab instance drain {} {id}",
             context.canary.service
         ))
@@ -306,7 +316,8 @@ impl StepWindows {
     }
 }
 
-/// The extra CPU time for each call of a JVM that still compiles. It cannot explain a longer delay.
+/// The canary's extra CPU time for each call, in milliseconds, while its JVM still compiles.
+/// Compiling cannot explain a longer delay than this, so the threshold is raised by this much.
 fn compile_ms(context: &Context<'_>) -> Option<f64> {
     if !context.metrics.canary.is_compiling() {
         return None;

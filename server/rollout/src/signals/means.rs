@@ -24,8 +24,9 @@ pub(crate) type Observe = fn(&Context<'_>, &Interval, &Settings) -> Result<Vec<O
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Decides {
     Always,
-    /// With a small share, the idle work of a process makes each call look costly. And a young
-    /// process needs some minutes to fill its caches and pools.
+    /// The signal is judged only at the end of the bake. With a small share, the idle work of a
+    /// process makes each call look costly. And a young process needs some minutes to fill its
+    /// caches and pools.
     AtEndOfBake,
 }
 
@@ -106,20 +107,22 @@ impl Verdict {
         Self { signal }
     }
 
-    /// `obstacle` is the reason why the signal is not judged, if there is one.
+    /// Returns the answer of the signal, which follows from its most urgent comparison. `obstacle`
+    /// is the reason why the signal is not judged, if there is one. A comparison that objects to
+    /// the step takes precedence over the obstacle.
     pub(super) fn judge(
         &self,
         context: &Context<'_>,
-        mut all: Vec<Compared>,
+        mut comparisons: Vec<Compared>,
         obstacle: Option<String>,
     ) -> Assessment {
-        all.sort_by_key(|compared| Reverse(compared.classification));
+        comparisons.sort_by_key(|compared| Reverse(compared.classification));
         let obstacle = obstacle.or_else(|| {
             let reason = "both releases need successful calls in 10 intervals of this step";
-            (!all.iter().any(|compared| compared.has_enough)).then(|| reason.to_owned())
+            (!comparisons.iter().any(|compared| compared.has_enough)).then(|| reason.to_owned())
         });
 
-        let mut assessment = match (all.first(), obstacle) {
+        let mut assessment = match (comparisons.first(), obstacle) {
             (Some(first), ..) if first.classification > Classification::NotJudged => {
                 self.describe(context, first)
             }
@@ -130,8 +133,9 @@ impl Verdict {
             ),
         };
 
-        // Among 20 methods, some are always beyond their threshold by chance.
-        let (methods, others): (Vec<_>, Vec<_>) = all
+        // Single methods get no remarks. Among 20 methods, some are always beyond their threshold
+        // by chance, and the remarks would only be noise.
+        let (methods, others): (Vec<_>, Vec<_>) = comparisons
             .iter()
             .partition(|each| each.rule.scope == Scope::Method);
         if assessment.classification <= Classification::NotJudged {
@@ -145,7 +149,7 @@ impl Verdict {
             assessment.remark(&rare_methods(&methods));
         }
 
-        let shown = all.iter().enumerate().filter(|(index, compared)| {
+        let shown = comparisons.iter().enumerate().filter(|(index, compared)| {
             compared.rule.scope != Scope::Method
                 || compared.classification > Classification::NotJudged && *index < METHODS_SHOWN
         });

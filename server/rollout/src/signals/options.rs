@@ -40,7 +40,10 @@ fn check_threshold(entry: &str) -> Result<(), Invalid> {
         signal.threshold.is_some()
     })?;
 
-    if signal.changed(Threshold::new(1.0, 0.0), value).is_none() {
+    if signal
+        .apply_value(Threshold::new(1.0, 0.0), value)
+        .is_none()
+    {
         let rule = format!(
             "must have a ratio from 1x to 1000x, such as {name}=2x, or a margin, such as \
              {name}=+5{}",
@@ -137,11 +140,14 @@ fn find(
 }
 
 impl Signal {
-    /// What a plan says about it. Entries that [`check_options`] refuses have no effect.
+    /// The settings of this signal in a plan. Entries that [`check_options`] refuses have no
+    /// effect.
     pub(crate) fn settings(&self, plan: &Plan) -> Settings {
-        // The calls without a success include the failed ones. So what a plan says about failures
-        // would have no effect if it did not hold for them too.
-        let applies = |name: &str| name == self.name || (name, self.name) == (FAILURES, SUCCESSES);
+        // An option for `failures` also applies to `successes`. The calls without a success include
+        // the failed ones, so `successes` would otherwise still object to the failures that the
+        // plan accepts.
+        let applies =
+            |name: &str| name == self.name || (name == FAILURES && self.name == SUCCESSES);
         let values = |entries: &[String], separator: char| -> Vec<String> {
             entries
                 .iter()
@@ -155,7 +161,7 @@ impl Signal {
             .threshold
             .map_or(Threshold::new(1.0, 0.0), |(default, _)| default);
         for value in values(&plan.thresholds, '=') {
-            threshold = self.changed(threshold, &value).unwrap_or(threshold);
+            threshold = self.apply_value(threshold, &value).unwrap_or(threshold);
         }
 
         Settings {
@@ -173,7 +179,7 @@ impl Signal {
     }
 
     /// Applies a value such as "1.5x" or "+20ms". `None` if it is not valid.
-    fn changed(&self, threshold: Threshold, value: &str) -> Option<Threshold> {
+    fn apply_value(&self, threshold: Threshold, value: &str) -> Option<Threshold> {
         let number = |text: &str, range: std::ops::RangeInclusive<f64>| {
             text.parse().ok().filter(|number| range.contains(number))
         };

@@ -27,12 +27,13 @@ pub(super) struct Queries {
 /// What the windows of one query have returned in this step.
 #[derive(Clone, Debug, Default)]
 struct Windows {
-    /// The number of those with values.
+    /// The number of windows that had values.
     count: usize,
-    /// Whether the canary could have been worse in one of them. No value falls below 0, and a
-    /// misspelled metric gives 0 for both releases.
+    /// Whether the canary could have been worse in any window. That is not so if a value must not
+    /// fall and is 0 for the control, because no value falls below 0. A misspelled metric causes
+    /// that case.
     can_be_worse: bool,
-    /// The problem of the last one.
+    /// The problem of the last window, if it had no values.
     problem: Option<Problem>,
 }
 

@@ -21,14 +21,42 @@ use crate::statistics::tally::Tally;
 /// the same load, within this factor.
 const LOAD_FACTOR: f64 = 1.5;
 
-/// For each level: the factor on the threshold's ratio, and the least rise that can be a leak. The
-/// rise must also be a tenth of the control's level.
-const LEVELS: [(Metric, MetricUnit, f64, f64); 3] = [
-    (Metric::Files, MetricUnit::Count, 1.0, 20.0),
-    (Metric::Threads, MetricUnit::Count, 1.0, 20.0),
-    (Metric::Memory, MetricUnit::Bytes, 4.0 / 3.0, 20e6),
+/// The levels that are checked for a leak.
+const LEVELS: [LevelCheck; 3] = [
+    LevelCheck {
+        metric: Metric::Files,
+        unit: MetricUnit::Count,
+        ratio_factor: 1.0,
+        rise_min: 20.0,
+    },
+    LevelCheck {
+        metric: Metric::Threads,
+        unit: MetricUnit::Count,
+        ratio_factor: 1.0,
+        rise_min: 20.0,
+    },
+    LevelCheck {
+        metric: Metric::Memory,
+        unit: MetricUnit::Bytes,
+        ratio_factor: 4.0 / 3.0,
+        rise_min: 20e6,
+    },
 ];
 
+/// The margin of the threshold for the rate of failed outgoing calls: one percentage point.
+const FAILED_MARGIN: f64 = 0.01;
+
+/// How one level is checked for a leak.
+struct LevelCheck {
+    metric: Metric,
+    unit: MetricUnit,
+    /// The factor on the ratio of the plan's threshold.
+    ratio_factor: f64,
+    /// The least rise that can be a leak. The rise must also be a tenth of the control's level.
+    rise_min: f64,
+}
+
+/// The observed means, or the reason why there are none.
 type Observations = Result<Vec<Observed>, String>;
 
 pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
@@ -138,33 +166,35 @@ fn scraped_outgoing_calls(context: &Context<'_>, settings: &Settings) -> Observa
     )
 }
 
-/// A level must be high and still rise, so that a pool or a cache that has filled passes.
+/// Looks for leaks. A level is worse only if it is high and still rises, so that a pool or a cache
+/// that has filled passes.
 pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = releases(context)?;
-    let observed = LEVELS
-        .into_iter()
-        .filter_map(|(metric, unit, factor, rise)| {
-            let levels = releases.map(|release| release.levels.get(&metric)).both()?;
-            let threshold =
-                Threshold::new(factor * settings.threshold.ratio, settings.threshold.margin);
-            let noun = metric.noun();
-            let rise = rise.max(levels.control.now / 10.0);
-            let mut rule = Rule::new(noun, &format!("level of {noun}"), unit, threshold);
-            rule.ages = 1;
+    let observed = LEVELS.into_iter().filter_map(|check| {
+        let metric = check.metric;
+        let levels = releases.map(|release| release.levels.get(&metric)).both()?;
+        let threshold = Threshold::new(
+            check.ratio_factor * settings.threshold.ratio,
+            settings.threshold.margin,
+        );
+        let noun = metric.noun();
+        let rise = check.rise_min.max(levels.control.now / 10.0);
+        let mut rule = Rule::new(noun, &format!("level of {noun}"), check.unit, threshold);
+        rule.ages = 1;
 
-            let level = levels.canary;
-            if level.now - level.first <= rise {
-                rule.caveat = Some((Classification::Passes, "it does not rise".to_owned()));
-            } else if level.now - level.recent <= rise / 4.0 {
-                rule.caveat = Some((
-                    Classification::Inconclusive,
-                    "it may have stopped rising".to_owned(),
-                ));
-            }
+        let level = levels.canary;
+        if level.now - level.first <= rise {
+            rule.caveat = Some((Classification::Passes, "it does not rise".to_owned()));
+        } else if level.now - level.recent <= rise / 4.0 {
+            rule.caveat = Some((
+                Classification::Inconclusive,
+                "it may have stopped rising".to_owned(),
+            ));
+        }
 
-            let sides = levels.map(|level| Tally::new(level.now, 1.0).into());
-            Some(Observed { rule, sides })
-        });
+        let sides = levels.map(|level| Tally::new(level.now, 1.0).into());
+        Some(Observed { rule, sides })
+    });
 
     require_any(
         observed.collect(),
@@ -256,7 +286,7 @@ fn per_call_rule(name: &str, threshold: Threshold) -> Rule {
 
 fn failed_rule(noun: &str, threshold: Threshold) -> Rule {
     let name = format!("failed {noun}");
-    let threshold = Threshold::new(threshold.ratio, 0.01);
+    let threshold = Threshold::new(threshold.ratio, FAILED_MARGIN);
     Rule::new(
         &name,
         &format!("rate of {name}"),
@@ -269,7 +299,8 @@ fn observe(rule: Rule, releases: Sides<&Release>, tally: impl Fn(&Release) -> Ta
     detail(rule, releases.map(tally))
 }
 
-/// Few events can decide such a mean, as they can that of one method.
+/// Observes a mean as a detail, which needs stronger proof. A few events can decide such a mean,
+/// just as a few calls can decide the mean of one method.
 fn detail(rule: Rule, tallies: Sides<Tally>) -> Observed {
     let scope = Scope::Detail;
     let sides = tallies.map(Into::into);

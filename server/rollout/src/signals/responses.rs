@@ -33,8 +33,12 @@ const TRAITS_MAX: usize = 32;
 /// The samples of one release are dropped if so many kinds of them wait for the other release.
 const PENDING_MAX: usize = 256;
 
-/// A checkpoint is stored often, so it has only so many traits, and so many parts of each.
+/// A checkpoint is stored often and must be small. So it keeps at most this many traits, and this
+/// many parts of each trait.
 const STORED_MAX: usize = 3;
+
+/// Evidence that has risen is stored at once if it is above this value.
+const STORED_EVIDENCE_MIN: f64 = 0.5;
 
 /// The control has lost a trait if it lacks it so much more often than the canary. The margin is
 /// wide, because a healthy control may lack a usual trait that the canary always sends.
@@ -59,9 +63,10 @@ pub(super) struct Responses {
 struct Kind {
     /// Samples wait here until both releases have one.
     pending: Sides<Samples>,
-    /// The counts of a header and of a field that no sample has lacked. Each other count begins as
-    /// a copy of one of them.
+    /// The count of a header that no sample has lacked. When a sample first lacks a header, the
+    /// count of that header begins as a copy of this one, and so includes the earlier samples.
     never_lost: Count,
+    /// The same as `never_lost`, for the fields of a body.
     never_lost_field: Count,
     traits: BTreeMap<String, Count>,
     /// The recent samples that lack each trait.
@@ -73,12 +78,13 @@ struct Kind {
 /// What was seen of the canary in this step.
 #[derive(Clone, PartialEq, Message)]
 struct StepTotals {
-    /// Its samples, and those of them whose fields were compared.
+    /// The number of the canary's samples.
     #[prost(uint64, tag = "1")]
     samples: u64,
+    /// The number of the canary's samples whose fields were compared.
     #[prost(uint64, tag = "2")]
     with_fields: u64,
-    /// An estimate of its calls whose response lacked a trait.
+    /// An estimate of the canary's calls whose response lacked a trait.
     #[prost(message, required, tag = "3")]
     wrong: Tally,
 }
@@ -89,8 +95,9 @@ struct State {
     step: StepTotals,
     #[prost(message, repeated, tag = "2")]
     traits: Vec<StoredTrait>,
-    /// Without these, a new leader would roll back to a broken control before it has samples.
-    /// All are stored, because their sum decides. A healthy control has none.
+    /// The traits that the control has lost. Without them, a new leader would roll back to a broken
+    /// control before it has samples. All are stored, because their sum decides. A healthy control
+    /// has none.
     #[prost(message, repeated, tag = "3")]
     lost_by_control: Vec<LostTrait>,
 }
@@ -149,7 +156,7 @@ impl Comparison for Responses {
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
-        let before = self.evidence(context);
+        let evidence_before = self.evidence(context);
         self.add_samples(context, interval);
 
         let evidence = self.evidence(context);
@@ -171,7 +178,7 @@ impl Comparison for Responses {
 
         Assessment {
             evidence,
-            must_store: evidence > before.max(0.5),
+            must_store: evidence > evidence_before.max(STORED_EVIDENCE_MIN),
             wrong_responses: self.step.wrong.mean().unwrap_or(0.0),
             control_loss: self.control_loss(context),
             ..assessment
@@ -278,14 +285,14 @@ impl Responses {
 
     /// Records the methods of the canary, and whether each has had a sample.
     fn add_methods(&mut self, samples: &Samples, calls: &Sample) {
-        let called = calls
+        let with_successes = calls
             .table
             .methods()
             .filter(|(name, rows)| ***name != *OTHER && rows.iter().any(Row::is_success))
             .map(|(name, _)| (&**name, false));
         let sampled = samples.rows().map(|(sampled, _)| (&*sampled.method, true));
 
-        for (name, has_sample) in called.chain(sampled) {
+        for (name, has_sample) in with_successes.chain(sampled) {
             let has_room = self.methods.len() < KINDS_MAX || self.methods.contains_key(name);
             if has_room && !self.settings.ignores(name) {
                 *self.methods.entry(name.to_owned()).or_default() |= has_sample;
@@ -343,7 +350,8 @@ impl Responses {
         let strongest = counts
             .map(|count| count.test.evidence())
             .fold(0.0, f64::max);
-        // More methods and services must not cause more false rollbacks.
+        // Each method of each service is another chance for a false rollback. So the evidence is
+        // divided by the number of methods and services (a Bonferroni correction).
         self.weight * strongest / (METHODS_MAX * context.rollout.canaries.len()) as f64
     }
 }
@@ -362,6 +370,7 @@ impl Kind {
         }
     }
 
+    /// Adds the pending samples to the count of each trait, once both releases have a sample.
     fn compare_pending(&mut self, settings: &Settings) {
         let Sides { canary, control } = self.pending.as_ref().map(|samples| samples.rows().len());
         if canary == 0 || control == 0 {
@@ -386,7 +395,7 @@ impl Kind {
         }
 
         // A body that was not read says nothing about its fields, so it is no sample of a field.
-        let add = |own: &mut Count, is_field: bool, name: Option<&String>| {
+        let add = |trait_count: &mut Count, is_field: bool, name: Option<&String>| {
             let lacking = samples.as_ref().map(|side| {
                 let rows = side
                     .rows()
@@ -398,7 +407,7 @@ impl Kind {
 
             let totals = lacking.as_ref().map(|side| side.all);
             if totals.map(Tally::mean).both().is_some() {
-                own.add(
+                trait_count.add(
                     settings.threshold,
                     lacking.canary,
                     totals.control,
@@ -410,8 +419,8 @@ impl Kind {
 
         add(&mut self.never_lost, false, None);
         add(&mut self.never_lost_field, true, None);
-        for (name, own) in &mut self.traits {
-            let totals = add(own, is_field(name), Some(name));
+        for (name, trait_count) in &mut self.traits {
+            let totals = add(trait_count, is_field(name), Some(name));
             let recent = self.recent.entry(name.clone()).or_default();
             *recent = Sides::from_fn(|side| recent[side] * RECENT + totals[side]);
         }
@@ -428,10 +437,11 @@ impl StepTotals {
             *by_method.entry(&sampled.method).or_default() += tally;
         }
 
-        // A frequent method has no more samples than a rare one.
+        // A frequent method has no more samples than a rare one. So the samples of each method are
+        // scaled to its calls, or rare methods would weigh too much in the estimate.
         for (method, lacking) in by_method {
-            let of_method: Sums = calls.table.of(method).iter().sum();
-            self.wrong += lacking.scaled_to(of_method.calls as f64);
+            let sums: Sums = calls.table.of(method).iter().sum();
+            self.wrong += lacking.scaled_to(sums.calls as f64);
         }
     }
 }

@@ -25,12 +25,13 @@ const RATIO: f64 = 20.0;
 /// many instances of a large control.
 const PART_MIN: f64 = 0.25;
 
-/// The step waits while the canary has had so many events, and this many times those expected.
+/// The step waits while the canary has had at least this many events, and more than this many times
+/// the expected number.
 const EVENTS_MIN: i32 = 3;
 
 #[derive(Debug)]
 pub(super) struct Restarts {
-    /// The weight of its evidence.
+    /// The weight of this signal's evidence among all counts.
     weight: f64,
     /// The most instances that each release has had at one time.
     instances: Sides<usize>,
@@ -73,17 +74,17 @@ impl Comparison for Restarts {
             && f64::from(events(&canary)) > f64::from(EVENTS_MIN) * expected
             && context.now_ms.abs_diff(last.exit.at_ms) < window_ms;
 
-        let counted = if instances.canary > 1.0 {
+        let counted_restarts = if instances.canary > 1.0 {
             without_outlier(&canary)
         } else {
             canary.clone()
         };
-        let is_one_instance = counted.is_empty();
+        let is_one_instance = counted_restarts.is_empty();
 
         // One restart is no evidence of a bad release, so the first event does not count.
-        let counted = (events(&counted) - 1).max(0);
-        let likelihood_ratio =
-            RATIO.powi(counted) / (RATIO * part + 1.0 - part).powi(counted + events(&control));
+        let counted_events = (events(&counted_restarts) - 1).max(0);
+        let likelihood_ratio = RATIO.powi(counted_events)
+            / (RATIO * part + 1.0 - part).powi(counted_events + events(&control));
         let evidence = likelihood_ratio * self.weight / context.rollout.canaries.len() as f64;
 
         let classification = if evidence >= EVIDENCE_THRESHOLD {
@@ -123,7 +124,8 @@ fn events(restarts: &[&Restart]) -> i32 {
     events
 }
 
-/// The worst instance counts no more than the next worst one. Its machine may be faulty.
+/// Drops restarts of the worst instance, until it has no more than the next worst one. The machine
+/// of that instance may be faulty, which says nothing about the release.
 fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
     let mut counts = by_instance(restarts);
     let mut sorted: Vec<usize> = counts.values().copied().collect();

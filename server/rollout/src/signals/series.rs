@@ -16,27 +16,42 @@ use crate::statistics::tally::{Breakdown, Part, Tally, describe_part};
 use crate::step::{LONG_WINDOW, OBSERVATIONS_MIN, TREND};
 use crate::warm_up;
 
-/// The results of the sign test below which a mean is inconclusive, and below which it is worse.
-/// A service has dozens of details, and each is looked at again and again. So they need more.
-const CHANCES: (f64, f64) = (0.05, 1e-4);
-const CHANCES_OF_DETAIL: (f64, f64) = (1e-3, 1e-5);
+/// The limits of the sign test for a mean over all calls.
+const CHANCES: ChanceLimits = ChanceLimits {
+    inconclusive: 0.05,
+    worse: 1e-4,
+};
+
+/// The limits for a detail. A service has dozens of details, and each is tested again and again.
+/// So the limits are stricter, or some detail would reach them by chance.
+const CHANCES_OF_DETAIL: ChanceLimits = ChanceLimits {
+    inconclusive: 1e-3,
+    worse: 1e-5,
+};
 
 /// A mean that is so many times its threshold does not pass, whatever the sign test says.
 const FAR_BEYOND: f64 = 2.0;
 
+/// The results of the sign test below which a mean is inconclusive, and below which it is worse.
+struct ChanceLimits {
+    inconclusive: f64,
+    worse: f64,
+}
+
 /// How one mean is named and compared.
 #[derive(Clone, Debug)]
 pub(super) struct Rule {
-    /// Its name in the verdict, and in a sentence.
+    /// The name of the mean in the verdict.
     pub(super) name: String,
+    /// The name of the mean in a sentence.
     pub(super) subject: String,
     pub(super) unit: MetricUnit,
     pub(super) threshold: Threshold,
     pub(super) must_not_fall: bool,
     pub(super) scope: Scope,
-    /// Its value is that of the observations that are younger than so many intervals.
+    /// The mean is computed from the observations that are younger than this many intervals.
     pub(super) ages: u32,
-    /// It is added to the threshold.
+    /// An amount that is added to the threshold of a mean that must not rise.
     pub(super) allowance: f64,
     /// The highest classification that the mean can have now, and the reason.
     pub(super) caveat: Option<(Classification, String)>,
@@ -80,16 +95,16 @@ pub(super) trait Measured {
 #[derive(Debug, Default)]
 pub(super) struct Series {
     pending: Sides<Breakdown>,
-    /// Each has the time of its end, oldest first.
+    /// The observations, oldest first, each with the interval in which it ended.
     window: VecDeque<(u32, Observation)>,
 }
 
-/// Both releases have the same number of calls in it. So a sum of observations compares them over
-/// the same times and the same mix of methods.
+/// The calls of both releases in the same time, scaled to the same number of calls. So a sum of
+/// observations compares the releases over the same times and the same mix of methods.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Observation {
     all: Sides<Tally>,
-    /// The same without each set of sticky users that had calls.
+    /// For each set of sticky users that had calls, the tallies without that set.
     without: BTreeMap<Part, Sides<Tally>>,
 }
 
@@ -119,7 +134,7 @@ impl Rule {
         }
     }
 
-    /// `None` without observations.
+    /// Compares the canary's mean with its threshold. `None` without observations.
     pub(super) fn compare(
         &self,
         context: &Context<'_>,
@@ -137,7 +152,8 @@ impl Rule {
         };
 
         if let Some((highest, reason)) = &self.caveat {
-            // Two zeros do not pass if the series may not exist at all.
+            // A missing series counts as 0. So if the caveat says that the mean cannot be judged,
+            // two zeros are no proof that it passes.
             let has_no_data = values == Sides::default() && *highest == Classification::NotJudged;
             if is_beyond && classification >= *highest || has_no_data {
                 classification = *highest;
@@ -172,12 +188,16 @@ impl Rule {
             .map(|each| self.higher_is_worse(each))
             .collect();
         let chance = sign_test::chance(&observations);
-        let (inconclusive, worse) = match self.scope {
+        let ChanceLimits {
+            inconclusive,
+            worse,
+        } = match self.scope {
             Scope::AllCalls => CHANCES,
             Scope::Detail | Scope::Method => CHANCES_OF_DETAIL,
         };
 
-        // The sign test cannot see a fault in few intervals, however large it is.
+        // The sign test only counts intervals, so it cannot see a problem that is in few of them,
+        // however large it is. A mean far beyond its threshold is therefore at least inconclusive.
         let is_far_beyond = self.scope == Scope::AllCalls && self.is_far_beyond(values);
         let classification = if chance < worse && self.lasts(context, measured) {
             Classification::LastingWorseMean
@@ -215,6 +235,8 @@ impl Rule {
         }
     }
 
+    /// Swaps the values of a mean that must not fall, so that a higher value of the canary is
+    /// always worse.
     fn higher_is_worse(&self, values: Sides<f64>) -> Sides<f64> {
         if self.must_not_fall {
             Sides::new(values.control, values.canary)
@@ -259,10 +281,8 @@ impl Series {
             .keys()
             .chain(pending.control.parts.keys());
         let without = |part: &Part| {
-            (
-                *part,
-                matched(pending.as_ref().map(|side| side.without(*part))),
-            )
+            let rest = pending.as_ref().map(|side| side.without(*part));
+            (*part, matched(rest))
         };
         let observation = Observation {
             all: matched(pending.as_ref().map(|side| side.all)),
@@ -278,6 +298,8 @@ impl Series {
             self.window.push_back((now, observation));
         }
 
+        // Old observations are dropped, but only down to twice the minimum. Otherwise a quiet
+        // service would never have enough of them for the sign test.
         while let Some((oldest, _)) = self.window.front()
             && self.window.len() > 2 * OBSERVATIONS_MIN
             && (now - oldest >= LONG_WINDOW || self.window.len() > LONG_WINDOW as usize)
@@ -294,12 +316,12 @@ impl Series {
             return Some(compared);
         }
 
-        let kindest = self.kindest(context, rule);
-        let Some(part) = kindest.without else {
+        let best_view = self.kindest(context, rule);
+        let Some(part) = best_view.without else {
             return Some(compared);
         };
 
-        let mut rest = rule.compare(context, &kindest)?;
+        let mut rest = rule.compare(context, &best_view)?;
         if !rest.metric.is_beyond {
             rest.remark = Some(format!("these values are without {}", describe_part(part)));
         }
@@ -320,14 +342,14 @@ impl Series {
             values.map_or(f64::INFINITY, |values| values.canary / values.control)
         };
 
-        let mut kindest = self.view(context, None);
+        let mut best_view = self.view(context, None);
         for part in parts {
             let view = self.view(context, Some(*part));
-            if ratio(&view) < ratio(&kindest) {
-                kindest = view;
+            if ratio(&view) < ratio(&best_view) {
+                best_view = view;
             }
         }
-        kindest
+        best_view
     }
 
     fn view(&self, context: &Context<'_>, without: Option<Part>) -> View<'_> {
@@ -354,6 +376,7 @@ impl Observation {
         let add = |sum: &mut Sides<Tally>, more: Sides<Tally>| {
             *sum = Sides::from_fn(|side| sum[side] + more[side]);
         };
+        // A set that is new here has had no calls so far, so the sum without it is the whole sum.
         for part in other.without.keys() {
             self.without.entry(*part).or_insert(self.all);
         }

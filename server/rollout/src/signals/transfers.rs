@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use trimtab_load::table::Row;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::calls::Status;
 use trimtab_proto::calls::method::OTHER;
@@ -40,14 +41,16 @@ pub(super) fn open_calls(
         .as_ref()
         .map(|sample| sample.load.time_in_flight.as_secs_f64() / seconds);
 
-    // A sticky user can give the canary more calls than its share.
+    // The control's open calls are scaled by the ratio of the shares. A sticky user can give the
+    // canary more calls than its share, so the ratio of the actual calls is used if it is higher.
     let share = context.step.part();
     let calls = context.calls.map(|calls| calls as f64);
     let scale = (share / (1.0 - share)).max(calls.canary / calls.control.max(1.0));
     // Callers sample their open calls, so a count of 0 may have missed one.
     open.control = (open.control + 1.0) * scale + context.old_streams;
 
-    // A canary that may be slower also has more calls in flight.
+    // A slower canary has proportionally more calls in flight. So this threshold must allow at
+    // least the ratio that the plan allows for the latency.
     let slower = settings_of(&context.rollout.plan, LATENCY).threshold.ratio;
     let threshold = settings.threshold.at_least(Threshold::new(slower, 0.0));
     Ok(vec![Observed {
@@ -80,7 +83,8 @@ pub(super) fn size(
         .map(|(name, _)| name)
         .filter(|method| !settings.ignores(method))
         .collect();
-    // The row "other" has the methods that the table has no room for, which samples still name.
+    // The row "other" sums up the methods that the table has no room for. Samples still name those
+    // methods, so any newly compressed method may be in that row.
     let is_compressed = |method: &str| {
         let mut compressed = interval.newly_compressed.iter();
         compressed.any(|name| name == method || method == OTHER)
@@ -99,20 +103,17 @@ pub(super) fn size(
                 settings.threshold,
             )
         },
-        sides: Sides::new(canary, control).map(|table| {
-            let mut bytes = Breakdown::default();
-            for row in table
-                .of(method)
-                .iter()
-                .filter(|row| row.status == Status::OK)
-            {
-                bytes.count(
-                    row.set,
-                    Tally::new(row.sums.bytes as f64, row.sums.calls as f64),
-                );
-            }
-            bytes
-        }),
+        sides: Sides::new(canary, control).map(|table| response_bytes(table.of(method))),
     });
     Ok(observed.collect())
+}
+
+/// The bytes of the responses with the status OK.
+fn response_bytes(rows: &[Row]) -> Breakdown {
+    let mut bytes = Breakdown::default();
+    for row in rows.iter().filter(|row| row.status == Status::OK) {
+        let tally = Tally::new(row.sums.bytes as f64, row.sums.calls as f64);
+        bytes.count(row.set, tally);
+    }
+    bytes
 }

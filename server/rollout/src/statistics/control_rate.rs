@@ -6,17 +6,23 @@ use trimtab_load::rate::clearly_exceeds;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, MINUTE};
 
-/// The rate remembers at least so many calls, however old they are.
+/// Old calls decay only while the rate is based on more than this many calls. So the rate of a
+/// quiet service does not rest on its last few calls.
 const CALLS_MIN: f64 = 1_000.0;
+
+/// An interval may exceed the rate of an outage by this many faults and keep its full weight.
+const CHANCE_FAULTS: f64 = 3.0;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ControlRate {
-    /// It decays with each interval.
+    /// The control's faults and calls. Older intervals have less weight.
     #[prost(message, required, tag = "1")]
     recent: Tally,
-    /// The latest intervals, for as long as `recent` is like an outage in comparison with them.
+    /// The sum of the latest intervals, if their rate is so low that `recent` looks like an outage
+    /// in comparison. Otherwise the sum is empty.
     #[prost(message, required, tag = "2")]
     recovered: Tally,
+    /// The number of intervals in `recovered`.
     #[prost(uint32, tag = "3")]
     recovered_intervals: u32,
 }
@@ -30,8 +36,8 @@ impl ControlRate {
     /// Adds an interval, and returns its weight. The weight is below 1 in an outage, which must not
     /// become the usual rate.
     pub(super) fn add(&mut self, interval: Tally) -> f64 {
-        let most = interval.calls * outage_rate(self.recent) + 3.0;
-        let weight = (most / interval.total).min(1.0);
+        let faults_max = interval.calls * outage_rate(self.recent) + CHANCE_FAULTS;
+        let weight = (faults_max / interval.total).min(1.0);
 
         let decay = if self.recent.calls > CALLS_MIN {
             DECAY
@@ -45,23 +51,24 @@ impl ControlRate {
     /// Drops the faults of a long outage, a minute after its end, because they would hide a bad
     /// canary. Call it after [`Self::add`], with the same interval.
     pub(super) fn forget_outage(&mut self, interval: Tally) {
-        let since = std::mem::take(&mut self.recovered) + interval;
+        let recovered = std::mem::take(&mut self.recovered) + interval;
         let intervals = std::mem::take(&mut self.recovered_intervals) + 1;
 
         let rate = self.baseline().unwrap_or(0.0);
-        let limit = outage_rate(since);
+        let limit = outage_rate(recovered);
         let has_ended =
-            intervals >= MINUTE && clearly_exceeds(rate * since.calls, limit * since.calls);
+            intervals >= MINUTE && clearly_exceeds(rate * recovered.calls, limit * recovered.calls);
         if has_ended {
-            self.recent = since;
+            self.recent = recovered;
         } else if rate > limit {
-            self.recovered = since;
+            self.recovered = recovered;
             self.recovered_intervals = intervals;
         }
     }
 
-    /// The rate of one interval if it is beyond chance, because an outage also hits the canary.
-    /// Otherwise the usual rate.
+    /// The rate with which the canary is compared in this interval. That is the usual rate, unless
+    /// the control has more faults in the interval than chance explains (about two standard
+    /// deviations). Such an outage also hits the canary, so the interval's own rate is used then.
     pub(super) fn during(&self, interval: Tally) -> Option<f64> {
         let expected = self.baseline()? * interval.calls;
         if interval.total > expected + 2.0 * (expected + 1.0).sqrt() {

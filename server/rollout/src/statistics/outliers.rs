@@ -14,7 +14,8 @@ use trimtab_registry::name::InstanceId;
 use crate::statistics::tally::{Breakdown, PARTS_MAX, Tally, instance_part};
 use crate::step::{LONG_WINDOW, MINUTE, SETTLING};
 
-/// The faults from which an instance stands out. A few more can be enough for a rollback.
+/// An instance needs at least this many faults to stand out. A few more faults can be enough for a
+/// rollback.
 const FAULTS_MIN: f64 = 4.0;
 
 /// The ready instances with recent faults. A window moves only when its instance has calls, because
@@ -33,22 +34,23 @@ impl Outliers {
     /// Adds an interval. Callers may not name the instances of successful calls. `unnamed` is the
     /// number of such calls, which are divided evenly among the `ready` instances.
     pub(crate) fn add(&mut self, faults: &Breakdown, unnamed: f64, ready: &[&Instance]) {
-        let mut before = std::mem::take(&mut self.0);
+        let mut earlier_windows = std::mem::take(&mut self.0);
         for id in ready.iter().map(|instance| instance.id()) {
             let named = faults.parts.get(&instance_part(id)).copied();
             let own = named.unwrap_or_default() + Tally::new(0.0, unnamed / ready.len() as f64);
 
-            let is_new = own.total > 0.0 && self.0.len() < PARTS_MAX;
-            let known = before.remove(id);
-            let Some(mut window) = known.or_else(|| is_new.then(|| Window::new(LONG_WINDOW)))
-            else {
-                continue;
+            // An instance gets a window with its first fault, if there is room for one.
+            let mut window = match earlier_windows.remove(id) {
+                Some(window) => window,
+                None if own.total > 0.0 && self.0.len() < PARTS_MAX => Window::new(LONG_WINDOW),
+                None => continue,
             };
 
             if own.calls > 0.0 {
                 let others = faults.all - own;
                 window.push(Compared { own, others });
             }
+            // An instance is forgotten when its last fault has left the window.
             if window.iter().any(|interval| interval.own.total > 0.0) {
                 self.0.insert(id.clone(), window);
             }
@@ -61,17 +63,19 @@ impl Outliers {
         self.0.iter().filter_map(|(id, window)| {
             let Compared { own, others } = sum(window.last(MINUTE).copied());
             let threshold = FAULTS_ALARM.above(others.mean().unwrap_or(0.0));
-            let alone = window
+            let intervals_alone = window
                 .last(SETTLING)
                 .filter(|each| each.others.calls == 0.0);
-            let is_alone = alone.count() == SETTLING as usize;
+            let is_alone = intervals_alone.count() == SETTLING as usize;
             (own.total >= FAULTS_MIN && own.mean()? > threshold && !is_alone).then_some(id)
         })
     }
 
-    /// The instances that stand out, and for which their last minutes exclude chance.
+    /// The instances that stand out, and whose faults in the last minutes are too many for chance.
     pub(crate) fn proven(&self) -> impl Iterator<Item = (&InstanceId, Compared)> {
         self.standing_out().filter_map(|id| {
+            // Both tallies of an interval are scaled to the same number of calls, so that the
+            // interval has the same weight for the instance and for the others.
             let matched = self.0.get(id)?.iter().map(|Compared { own, others }| {
                 let calls = own.calls.min(others.calls);
                 let own = own.scaled_to(calls);

@@ -29,8 +29,12 @@ const BETS: [f64; 3] = [1.0, 4.0, 16.0];
 /// The alternatives of the conditional test, as multiples of the threshold's ratio.
 const ALTERNATIVES: [f64; 3] = [2.0, 16.0 / 3.0, 50.0 / 3.0];
 
-/// The largest factor of one interval. So one burst cannot decide.
+/// The largest factor by which one interval can multiply the wealth. The limit keeps one burst of
+/// faults from deciding.
 const FACTOR_MAX: f64 = 5.0;
+
+/// The largest wealth of a bet. The limit keeps the wealth finite, so that it can fall again.
+const WEALTH_MAX: f64 = 1e12;
 
 /// Without one part, a twentieth of the evidence is enough. The whole canary has already excluded
 /// chance, and this only has to show that the part is not the sole cause.
@@ -45,8 +49,10 @@ const INTERVAL_CAPITAL: f64 = 1.0 / 1_440.0;
 pub(crate) struct SequentialTest {
     #[prost(message, required, tag = "1")]
     control: ControlRate,
+    /// The test of all calls of the canary.
     #[prost(message, required, tag = "2")]
     whole: Wealth,
+    /// For each part that has had a fault, the test of the canary's calls without that part.
     #[prost(btree_map = "uint64, message", tag = "3")]
     without: BTreeMap<Part, Wealth>,
 }
@@ -58,7 +64,8 @@ struct Wealth {
     by_count: Vec<f64>,
     #[prost(double, repeated, tag = "2")]
     conditional: Vec<f64>,
-    /// The latest intervals in which the part that is left out had all calls of the canary.
+    /// The number of intervals in a row in which the part that is left out had all calls of the
+    /// canary, so that this test had nothing to bet on.
     #[prost(uint32, tag = "3")]
     idle: u32,
 }
@@ -101,45 +108,62 @@ impl SequentialTest {
     ) -> Option<Tolerance> {
         let weight = self.control.add(control);
         self.control.forget_outage(control);
-        let now = self.control.during(control)?;
-        let rate = threshold.above(now);
+        let control_rate = self.control.during(control)?;
+        let rate = threshold.above(control_rate);
 
         if canary.all.calls + control.total > 0.0 && calls.canary > 0.0 {
-            for (part, _) in canary.parts.iter().filter(|(_, part)| part.total > 0.0) {
-                let whole = &self.whole;
-                self.without.entry(*part).or_insert_with(|| whole.clone());
-            }
-
-            let bet = |wealth: &mut Wealth, rest: Tally| {
-                let own_calls = calls.canary - (canary.all.calls - rest.calls);
-                let sides = Sides::new(
-                    Tally::new(rest.total, own_calls),
-                    Tally::new(control.total, calls.control),
-                );
-                wealth.bet(rate * rest.calls, threshold.ratio, sides);
-            };
-
-            bet(&mut self.whole, canary.all);
-            for (part, wealth) in &mut self.without {
-                let rest = canary.without(*part);
-                if rest.calls > 0.0 {
-                    wealth.idle = 0;
-                } else if canary.all.calls > 0.0 {
-                    wealth.idle = wealth.idle.saturating_add(1);
-                    continue;
-                }
-                bet(wealth, rest);
-            }
-            self.keep_worst(PARTS_MAX);
+            self.bet(threshold.ratio, rate, canary, control, calls);
         }
 
         Some(Tolerance {
             baseline: self.control.baseline()?,
-            // If the control fails most calls, no canary can be proven worse. One that fails all
-            // calls must still not pass.
-            rate: rate.min(now.midpoint(1.0)),
+            // If the control fails most calls, the threshold can exceed 100%, and even a canary
+            // that fails all calls would be within it. So the tolerated rate is at most halfway
+            // between the control's rate and 100%.
+            rate: rate.min(control_rate.midpoint(1.0)),
             weight,
         })
+    }
+
+    /// Bets on one interval: with all calls of the canary, and without each of its parts.
+    fn bet(
+        &mut self,
+        ratio: f64,
+        tolerated_rate: f64,
+        canary: &Breakdown,
+        control: Tally,
+        calls: Sides<f64>,
+    ) {
+        // A part gets a test with its first fault. That test starts with the wealth of the whole
+        // canary, because the part has contributed no fault to that wealth.
+        for (part, _) in canary.parts.iter().filter(|(_, part)| part.total > 0.0) {
+            let whole = &self.whole;
+            self.without.entry(*part).or_insert_with(|| whole.clone());
+        }
+
+        let bet = |wealth: &mut Wealth, rest: Tally| {
+            let remaining_calls = calls.canary - (canary.all.calls - rest.calls);
+            let sides = Sides::new(
+                Tally::new(rest.total, remaining_calls),
+                Tally::new(control.total, calls.control),
+            );
+            wealth.bet(tolerated_rate * rest.calls, ratio, sides);
+        };
+
+        bet(&mut self.whole, canary.all);
+        for (part, wealth) in &mut self.without {
+            let rest = canary.without(*part);
+            if rest.calls > 0.0 {
+                wealth.idle = 0;
+            } else if canary.all.calls > 0.0 {
+                // The part had all calls of the canary, so nothing is left to bet on.
+                wealth.idle = wealth.idle.saturating_add(1);
+                continue;
+            }
+            bet(wealth, rest);
+        }
+
+        self.keep_worst(PARTS_MAX);
     }
 
     /// An e-value: the evidence that the canary is beyond the threshold, even without its worst
@@ -155,6 +179,7 @@ impl SequentialTest {
     pub(crate) fn keep_worst(&mut self, count: usize) {
         if self.without.len() > count {
             let mut ranked: Vec<_> = std::mem::take(&mut self.without).into_iter().collect();
+            // The less evidence is left without a part, the more that part explains.
             ranked.sort_by(|(_, a), (_, b)| a.evidence().total_cmp(&b.evidence()));
             self.without.extend(ranked.into_iter().take(count));
         }
@@ -162,6 +187,8 @@ impl SequentialTest {
 }
 
 impl Wealth {
+    /// Multiplies the wealth of each bet by its payoff in one interval. `tolerated` is the number
+    /// of faults that the canary may have in the interval.
     fn bet(&mut self, tolerated: f64, ratio: f64, Sides { canary, control }: Sides<Tally>) {
         let by_count = BETS.map(|bet| (1.0 + bet * canary.total) / (1.0 + bet * tolerated));
         // The likelihood of each alternative against `ratio`, given the faults of both releases.
@@ -173,8 +200,7 @@ impl Wealth {
 
         let by_count = self.by_count.iter_mut().zip(by_count);
         for (wealth, factor) in by_count.chain(self.conditional.iter_mut().zip(conditional)) {
-            // The bound keeps the wealth finite, so that it can fall again.
-            *wealth = ((*wealth + INTERVAL_CAPITAL) * factor.min(FACTOR_MAX)).min(1e12);
+            *wealth = ((*wealth + INTERVAL_CAPITAL) * factor.min(FACTOR_MAX)).min(WEALTH_MAX);
         }
     }
 

@@ -4,21 +4,30 @@
 
 use crate::sides::Sides;
 
-/// Takes the values of each interval, at most 1,000. Higher is worse. Returns the one-sided
-/// probability that an equal release is better so seldom. Intervals with equal values are left out.
+/// Returns the probability that chance alone makes the canary look at least this bad (the one-sided
+/// p-value). `intervals` has the values of both releases in each interval, and a higher value is
+/// worse. Intervals with equal values are left out.
+///
+/// If the releases are equal, each interval is a toss of a fair coin. So the result is the binomial
+/// sum: the probability of at most `better` heads in `unequal` tosses.
+///
+/// Pass at most 1,000 intervals. The first term of the sum is 0.5 to the power of their number,
+/// which underflows an `f64` a little beyond that.
 pub(crate) fn chance(intervals: &[Sides<f64>]) -> f64 {
     let mut better = 0;
-    let mut all = 0;
+    let mut unequal = 0;
     for Sides { canary, control } in intervals {
         better += i32::from(canary < control);
-        all += i32::from(canary != control);
+        unequal += i32::from(canary != control);
     }
 
-    let mut term = 0.5_f64.powi(all);
+    // `term` is the probability that the canary is better in exactly `count` intervals. Each term
+    // follows from the one before, so no factorial is needed.
+    let mut term = 0.5_f64.powi(unequal);
     let mut sum = 0.0;
     for count in 0..=better {
         sum += term;
-        term *= f64::from(all - count) / f64::from(count + 1);
+        term *= f64::from(unequal - count) / f64::from(count + 1);
     }
     sum
 }

@@ -12,6 +12,9 @@ use trimtab_registry::name::InstanceId;
 /// Instances can come and go, so the number of parts that are kept is bounded.
 pub(crate) const PARTS_MAX: usize = 128;
 
+/// A difference of calls below this is only a rounding error, and counts as no calls.
+const CALLS_EPSILON: f64 = 1e-6;
+
 /// A total, such as faults or milliseconds, and the calls that it is from.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Tally {
@@ -25,7 +28,8 @@ pub(crate) struct Tally {
 /// hash of its id.
 pub(crate) type Part = u64;
 
-/// A tally with its parts. A call can be in two parts: that of its instance, and that of its set.
+/// A tally with its parts. One call can count in two parts, its instance and its set of users, so
+/// the parts need not add up to `all`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Breakdown {
     #[prost(message, required, tag = "1")]
@@ -34,6 +38,8 @@ pub(crate) struct Breakdown {
     pub(crate) parts: BTreeMap<Part, Tally>,
 }
 
+/// The part of an instance. The numbers below `BUCKET_SETS` name the sets of users, so a hash in
+/// that range is raised above them.
 pub(crate) fn instance_part(id: &InstanceId) -> Part {
     trimtab_proto::checksum(id.as_str().as_bytes()).max(BUCKET_SETS.into())
 }
@@ -58,7 +64,7 @@ impl Tally {
         Tally { total, calls }
     }
 
-    /// The total for each call. `None` without calls.
+    /// The total divided by the calls. `None` without calls.
     pub(crate) fn mean(self) -> Option<f64> {
         (self.calls > 0.0).then(|| self.total / self.calls)
     }
@@ -103,15 +109,20 @@ impl AddAssign for Tally {
     }
 }
 
-/// Callers report a whole and its parts separately, so a part can exceed its whole. The rest is
-/// then empty. So is a rest that only rounding errors have left.
+/// Returns what is left of a tally without one of its parts.
+///
+/// Callers report a whole and its parts separately, so a part can have more calls than its whole.
+/// The result is then an empty tally, not a negative one. The result is also empty if only a
+/// rounding error is left of the calls, because a mean over them would be arbitrary.
 impl Sub for Tally {
     type Output = Tally;
 
     fn sub(self, other: Tally) -> Tally {
-        match self.calls - other.calls {
-            calls @ 1e-6.. => Tally::new((self.total - other.total).max(0.0), calls),
-            _ => Tally::default(),
+        let calls = self.calls - other.calls;
+        if calls >= CALLS_EPSILON {
+            Tally::new((self.total - other.total).max(0.0), calls)
+        } else {
+            Tally::default()
         }
     }
 }
@@ -133,7 +144,8 @@ impl Sum for Tally {
 // === impl Breakdown ===
 
 impl Breakdown {
-    /// Adds calls, which may be those of one set of sticky users.
+    /// Adds calls to the whole, and also to the part of their `set` of sticky users if they have
+    /// one.
     pub(crate) fn count(&mut self, set: Option<u8>, tally: Tally) {
         self.all += tally;
         if let Some(set) = set {
@@ -147,31 +159,33 @@ impl Breakdown {
         for (part, tally) in &other.parts {
             *self.parts.entry(*part).or_default() += *tally * weight;
         }
-        self.keep_worst(PARTS_MAX);
+        self.keep_largest_totals(PARTS_MAX);
     }
 
     pub(crate) fn without(&self, part: Part) -> Tally {
         self.all - self.parts.get(&part).copied().unwrap_or_default()
     }
 
-    /// The part that raises the mean most. `None` if no part does, and if one part has all calls.
+    /// The worst part: the one without which the mean is lowest. `None` if leaving out no part
+    /// lowers the mean. A part that has all calls is never the worst, because no mean is left
+    /// without it.
     pub(crate) fn worst(&self) -> Option<Part> {
-        let (part, rest) = self
+        let (part, mean_of_rest) = self
             .parts
             .keys()
             .filter_map(|part| Some((*part, self.without(*part).mean()?)))
             .min_by(|(_, a), (_, b)| a.total_cmp(b))?;
-        (Some(rest) < self.all.mean()).then_some(part)
+        (Some(mean_of_rest) < self.all.mean()).then_some(part)
     }
 
-    /// The worst part, if it clearly has more faults than the rest. Some part is always the worst.
+    /// The worst part, if its rate of faults is clearly above the rate of the other calls. Even
+    /// among equal parts, one is the worst by chance, so being the worst does not make a part an
+    /// outlier.
     pub(crate) fn outlier(&self) -> Option<Part> {
         let worst = self.worst()?;
         let rest = self.without(worst);
-        (self.all - rest)
-            .to_rate()
-            .is_clearly_above(rest.to_rate())
-            .then_some(worst)
+        let worst_rate = (self.all - rest).to_rate();
+        worst_rate.is_clearly_above(rest.to_rate()).then_some(worst)
     }
 
     pub(crate) fn without_outlier(&self) -> Tally {
@@ -182,8 +196,8 @@ impl Breakdown {
         self.worst().map_or(self.all, |part| self.without(part))
     }
 
-    /// Forgets all parts but those with the highest totals.
-    pub(crate) fn keep_worst(&mut self, count: usize) {
+    /// Forgets all parts but the `count` with the highest totals.
+    pub(crate) fn keep_largest_totals(&mut self, count: usize) {
         if self.parts.len() > count {
             let mut ranked: Vec<_> = std::mem::take(&mut self.parts).into_iter().collect();
             ranked.sort_by(|(_, a), (_, b)| b.total.total_cmp(&a.total));
@@ -200,9 +214,9 @@ impl From<Tally> for Breakdown {
 }
 
 impl<'a> Sum<&'a Breakdown> for Breakdown {
-    fn sum<I: Iterator<Item = &'a Breakdown>>(all: I) -> Breakdown {
+    fn sum<I: Iterator<Item = &'a Breakdown>>(breakdowns: I) -> Breakdown {
         let mut sum = Breakdown::default();
-        for breakdown in all {
+        for breakdown in breakdowns {
             sum.merge(breakdown, 1.0);
         }
         sum

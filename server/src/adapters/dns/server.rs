@@ -89,7 +89,7 @@ impl DnsServer {
         let datagram: SizeMax = |request| request.max_payload().min(DATAGRAM_BYTES_MAX);
 
         info!(address = %self.address, "serving DNS");
-        // Open queries need no answer: resolvers ask another replica.
+        // When the replica stops, open queries are dropped. Their resolvers ask another replica.
         tokio::select! {
             () = stop.cancelled() => {}
             () = handler.expire_responses() => {}
@@ -107,8 +107,8 @@ struct Handler {
     address: Option<IpAddr>,
     parts: Parts,
     resolvers: Mutex<Resolvers>,
-    /// Locked while records are built: for a large service this takes milliseconds, and each change
-    /// needs it only once.
+    /// This lock is held while records are built. For a large service that takes milliseconds, so
+    /// other threads wait for the result instead of building the same records.
     building: Mutex<()>,
 }
 
@@ -120,7 +120,8 @@ struct Resolvers {
 }
 
 impl Handler {
-    /// The records for a response about this service.
+    /// The records for a response about this service. The resolvers become a caller of the service,
+    /// so that changes wait until their cached responses have expired.
     fn find(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
         let latest = self.latest(service)?;
         let mut resolvers = self.resolvers();
@@ -137,8 +138,8 @@ impl Handler {
         callers.subscribe(connection, service.clone());
         drop(resolvers);
 
-        // A change made before the subscription did not wait for this response, so the response
-        // must contain it.
+        // A change that was made before the subscription has not waited for the resolvers. So the
+        // records are read again, to be sure that the response contains that change.
         let latest = self.latest(service)?;
         let mut resolvers = self.resolvers();
         resolvers.cached.responded(self.now(), service, &latest);
@@ -150,17 +151,17 @@ impl Handler {
         let published = self.parts.callers.views.latest(service);
         let view = &published.present()?.view;
 
-        let known = || {
+        let cached = || {
             let last = self.resolvers().cached.latest(service);
             last.filter(|last| last.revision == view.revision.0)
         };
-        if let Some(records) = known() {
+        if let Some(records) = cached() {
             return Some(records);
         }
 
         // Another thread may have built the records while this one waited for the lock.
         let _building = self.building.lock();
-        if let Some(records) = known() {
+        if let Some(records) = cached() {
             return Some(records);
         }
 
@@ -252,35 +253,38 @@ impl Handler {
         )
     }
 
-    /// The encoded response to a query. `None` for other messages: two servers would respond to
-    /// each other for ever.
+    /// The encoded response to a query. Other messages get `None`, because two servers that answer
+    /// responses could send messages to each other for ever.
     fn answer(&self, query: &[u8], from: IpAddr, size_max: SizeMax) -> Option<Vec<u8>> {
-        let asked = Header::from_bytes(query).ok()?.metadata;
-        if asked.message_type != MessageType::Query {
+        let header = Header::from_bytes(query).ok()?.metadata;
+        if header.message_type != MessageType::Query {
             return None;
         }
 
-        // A query that cannot be decoded counts as one without a question.
+        // A query that is too large or cannot be decoded is treated as a query without a question,
+        // so that it gets an error response.
         let decoded = if query.len() <= DNS_QUERY_BYTES_MAX {
             Message::from_vec(query).ok()
         } else {
             None
         };
         let request =
-            decoded.unwrap_or_else(|| Message::new(asked.id, asked.message_type, asked.op_code));
+            decoded.unwrap_or_else(|| Message::new(header.id, header.message_type, header.op_code));
         let size_max = size_max(&request);
 
-        let mut message = Message::response(asked.id, asked.op_code);
-        message.metadata = Metadata::response_from_request(&asked);
+        let mut message = Message::response(header.id, header.op_code);
+        message.metadata = Metadata::response_from_request(&header);
         message.add_queries(request.queries.first().cloned());
         if request.edns.is_some() {
             let mut edns = Edns::new();
             edns.set_max_payload(DATAGRAM_BYTES_MAX);
             message.set_edns(edns);
         }
+
+        let bytes_without_records = message.to_vec().ok()?.len();
         let recipient = Recipient {
             address: from,
-            room: usize::from(size_max).saturating_sub(message.to_vec().ok()?.len()),
+            room: usize::from(size_max).saturating_sub(bytes_without_records),
         };
 
         let response = self.respond(&request, recipient);

@@ -108,8 +108,9 @@ pub(super) fn select<'a>(
 /// share first. Each further record goes to the group with the most weight for each record.
 fn allot(groups: &mut [Allotment<'_>], count: usize) {
     let priority = |group: &Allotment<'_>| {
-        let load = (group.weight << 16).checked_div(group.count as u64);
-        (load.unwrap_or(u64::MAX), group.weight)
+        // The shift keeps 16 binary places of the quotient. A group without records comes first.
+        let weight_per_record = (group.weight << 16).checked_div(group.count as u64);
+        (weight_per_record.unwrap_or(u64::MAX), group.weight)
     };
     for _ in 0..count {
         let open = groups
@@ -123,12 +124,14 @@ fn allot(groups: &mut [Allotment<'_>], count: usize) {
 
 /// Divides the weight of each group among its chosen instances, by capacity.
 fn weigh(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
-    // Instances with the same address have one record.
+    // The exact weight of each record is computed first, to find the scale that makes the largest
+    // one `WEIGHT_MAX`. Instances with the same address share a record, so their weights add up.
     let mut exact: BTreeMap<&Target, f64> = BTreeMap::new();
     for (weight, chosen) in groups {
-        let each = weight / capacity(chosen) as f64;
+        let per_capacity = weight / capacity(chosen) as f64;
         for candidate in chosen {
-            *exact.entry(&candidate.target).or_default() += each * candidate.capacity as f64;
+            *exact.entry(&candidate.target).or_default() +=
+                per_capacity * candidate.capacity as f64;
         }
     }
     let scale = WEIGHT_MAX as f64 / exact.into_values().fold(0.0, f64::max);
@@ -137,7 +140,8 @@ fn weigh(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
     for (weight, chosen) in groups {
         let weight = (weight * scale).round() as u64;
         let total = capacity(chosen);
-        // Rounds the cumulative weight, so that the parts add up.
+        // The running sum is rounded, and not each part, so that the parts add up to the group's
+        // weight.
         let up_to = |capacity: u64| {
             let rounded = (capacity * weight / total).next_multiple_of(WEIGHT_STEP);
             rounded.min(weight)
@@ -187,7 +191,8 @@ impl Candidate {
     /// `None` if the host name is not valid in DNS.
     pub(super) fn from_instance(instance: &Instance) -> Option<Candidate> {
         let target = Target::from_instance(instance)?;
-        // Targets are not compressed (RFC 2782).
+        // Targets are not compressed (RFC 2782), so each label takes its bytes and a length byte.
+        // One more byte ends the name.
         let labels: usize = target.host.iter().map(|label| 1 + label.len()).sum();
 
         Some(Candidate {

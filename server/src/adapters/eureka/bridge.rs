@@ -1,6 +1,6 @@
 //! The bridge to an old Eureka: forwards registrations to it, and imports its other instances.
 //!
-//! No request of a client waits for it. A write that gets lost is repaired at the next keepalive.
+//! No request of a client waits for the bridge. A lost write is repaired at the next keepalive.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Read};
@@ -38,7 +38,7 @@ use crate::api::Parts;
 use crate::long_work;
 use crate::monitor::alarms::replica_alarm;
 
-/// The metadata of forwarded registrations. They are not imported.
+/// The metadata key that marks forwarded registrations, so that they are not imported again.
 const FORWARDED_KEY: &str = "trimtab.forwarded";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,15 +47,17 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// After a restart, Eureka has its instances again within three of their keepalives.
 const REFILLS_WITHIN: Duration = Duration::from_secs(90);
 
-/// A list of this size has about 60,000 instances.
+/// Maximum size of the old Eureka's list. It is enough for about 60,000 instances.
 const LIST_BYTES_MAX: usize = 64 << 20;
 
 const QUEUE_MAX: usize = 4_096;
 
-/// Each request takes one of the files that the replica keeps for itself.
+/// Maximum number of concurrent writes. It is small, because each takes one of the file descriptors
+/// that the replica reserves for its own use.
 const REQUESTS_MAX: usize = 8;
 
-/// Spring Security refuses a path with an escaped dot.
+/// The characters of an instance id that are escaped in a path. The dot must not be among them,
+/// because Spring Security refuses a path with an escaped dot.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'-')
@@ -82,7 +84,7 @@ pub(super) struct Bridge {
     queue: mpsc::Sender<(Forward, Key)>,
     imported: ArcSwapOption<Imported>,
     /// The forwarded instances that were UP at the last poll.
-    up: ArcSwap<HashSet<Key>>,
+    forwarded_up: ArcSwap<HashSet<Key>>,
     /// Why a write has failed since the last poll.
     write_error: ArcSwapOption<String>,
 }
@@ -110,6 +112,8 @@ impl Bridge {
         import: Vec<ServicePattern>,
     ) -> (Arc<Bridge>, impl Future<Output = ()>) {
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
+        // If nothing is to be imported, the result is known at once, and no caller has to wait for
+        // the first poll.
         let imported = ArcSwapOption::new(import.is_empty().then(Arc::default));
         let bridge = Arc::new(Bridge {
             parts,
@@ -117,18 +121,20 @@ impl Bridge {
             import,
             queue,
             imported,
-            up: ArcSwap::default(),
+            forwarded_up: ArcSwap::default(),
             write_error: ArcSwapOption::empty(),
         });
 
-        (Arc::clone(&bridge), async move {
+        let handle = Arc::clone(&bridge);
+        let task = async move {
             let writer = Arc::clone(&bridge);
             let writes = ReceiverStream::new(queued)
                 .for_each_concurrent(REQUESTS_MAX, move |(kind, key)| {
                     Arc::clone(&writer).write_or_record(kind, key)
                 });
             tokio::join!(writes, bridge.keep_polling());
-        })
+        };
+        (handle, task)
     }
 
     /// The result of the last poll that succeeded.
@@ -136,6 +142,8 @@ impl Bridge {
         self.imported.load_full()
     }
 
+    /// Queues a write about an instance. If the queue is full, the write is dropped, and the next
+    /// poll raises an alarm.
     pub(super) fn forward(&self, kind: Forward, service: &ServiceName, id: &str) {
         if self
             .queue
@@ -174,8 +182,10 @@ impl Bridge {
             return Ok(());
         };
 
+        // A keepalive is enough if the last poll has shown the right status, and the old Eureka
+        // does not answer with 404. In all other cases the instance is registered again.
         let is_up = instance.status == InstanceStatus::Up;
-        if kind == Forward::Keepalive && is_up == self.up.load().contains(&key) {
+        if kind == Forward::Keepalive && is_up == self.forwarded_up.load().contains(&key) {
             let path = format!(
                 "{path}?lastDirtyTimestamp={}",
                 instance.last_dirty_timestamp
@@ -189,7 +199,8 @@ impl Bridge {
             }
         }
 
-        // Eureka ignores a registration that changes UP to OUT_OF_SERVICE, or back.
+        // Eureka ignores a registration that changes UP to OUT_OF_SERVICE, or back. So each status
+        // other than UP is sent as DOWN.
         instance.status = if is_up {
             InstanceStatus::Up
         } else {
@@ -246,6 +257,8 @@ impl Bridge {
         let body = body.ok_or("it answers with 404. The URL usually ends with /eureka")?;
         let listed = long_work::run(true, || parse_list(&body))?;
 
+        // A list that has shrunk to less than half probably comes from a restarted Eureka. The last
+        // list stays in use until the instances have had time to register there again.
         if listed.len() * 2 < last_used.instances && last_used.at.elapsed() < REFILLS_WITHIN {
             let message = format!(
                 "it lists {} instances, and had {}. It may have restarted",
@@ -268,16 +281,20 @@ impl Bridge {
         let mut imported = Imported::new();
         let mut up = HashSet::new();
         for mut info in listed {
-            let (Ok(service), InstanceStatus::Up) = (mapping::service(&info.app), info.status)
-            else {
+            if info.status != InstanceStatus::Up {
+                continue;
+            }
+            let Ok(service) = mapping::service(&info.app) else {
                 continue;
             };
+
             if info.metadata.contains_key(FORWARDED_KEY) {
                 up.insert((service, info.instance_id));
             } else if any_matches(&self.import, &service) && mapping::instance_id(info.id()).is_ok()
             {
                 info.metadata.remove(mapping::WEIGHT_KEY);
-                // It differs between the servers of one Eureka cluster.
+                // This timestamp differs between the servers of one Eureka cluster. If it were
+                // kept, the instance would seem to change whenever another server answers.
                 info.last_updated_timestamp = info.last_dirty_timestamp;
                 imported.entry(service).or_default().push(Arc::new(info));
             }
@@ -289,15 +306,18 @@ impl Bridge {
 
         self.parts.instances.imported.lock().warnings = imported
             .iter()
-            .map(|(service, instances)| (service.clone(), unmoved(service, instances.len())))
+            .map(|(service, instances)| {
+                (service.clone(), not_moved_warning(service, instances.len()))
+            })
             .collect();
 
         self.imported.store(Some(Arc::new(imported)));
-        self.up.store(Arc::new(up));
+        self.forwarded_up.store(Arc::new(up));
     }
 }
 
-/// Skips an invalid instance, so that it cannot stop the bridge for all others.
+/// Parses the list of the old Eureka. An invalid instance is skipped, so that it cannot stop the
+/// bridge for all others.
 fn parse_list(body: &[u8]) -> serde_json::Result<Vec<InstanceInfo>> {
     #[derive(Deserialize)]
     struct Root<T> {
@@ -332,6 +352,7 @@ impl Upstream {
         let builder = if scheme == "https" {
             builder.with_provider_and_native_roots(default_provider())?
         } else {
+            // The connector needs a TLS configuration, even if the URL makes no use of it.
             let unused = ClientConfig::builder_with_provider(default_provider().into())
                 .with_safe_default_protocol_versions()
                 .map_err(io::Error::other)?;
@@ -377,9 +398,9 @@ impl Upstream {
             request = request.header(AUTHORIZATION, value);
         }
 
-        let (head, body) = timeout(TIMEOUT, self.client.request(request.body(body)?))
-            .await??
-            .into_parts();
+        let request = request.body(body)?;
+        let response = timeout(TIMEOUT, self.client.request(request)).await??;
+        let (head, body) = response.into_parts();
         let body = timeout(TIMEOUT, to_bytes(Body::new(body), LIST_BYTES_MAX)).await??;
 
         match head.status {
@@ -403,7 +424,7 @@ impl Upstream {
     }
 }
 
-fn unmoved(service: &ServiceName, count: usize) -> String {
+fn not_moved_warning(service: &ServiceName, count: usize) -> String {
     format!(
         "{service} still has instances in the old Eureka ({count}). They get calls as part of the \
          group with most weight"

@@ -1,6 +1,6 @@
 //! The callers that poll one Eureka list, and the revisions that they use (pure).
 //!
-//! Each of them gets all services of the list. So it has one ack, and not one for each service.
+//! Each caller gets all services of the list, so it has one ack, and not one for each service.
 //! The ack is inferred: the cookie of a response has returned, no full fetch has followed, and the
 //! cache of the balancer has expired. `cookieless` has the callers that return no cookie.
 
@@ -31,15 +31,15 @@ const DELAY_MAX: Duration = IN_USE_FOR;
 /// that confirms nothing.
 const RECORDS_MAX: usize = 200_000;
 
-/// The revisions of one caller that wait for its cache.
+/// Maximum number of revisions of one caller that wait for the expiry of the caller's cache.
 const PENDING_MAX: usize = 64;
 
 /// The clients that share a list.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Audience {
-    /// They may read all services.
+    /// Clients that may read all services.
     Trusted,
-    /// Those of `--eureka-plain-text`.
+    /// Clients without TLS, which may read only the services that `--eureka-plain-text` names.
     PlainText,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct EurekaCallers {
     cookieless: Cookieless,
     /// The revisions of the last [`DELAY_MAX`], each with the time at which it becomes overdue.
     recent: VecDeque<(Duration, u64)>,
-    /// The revision before those. It counts as confirmed by all.
+    /// The newest revision that has waited for [`DELAY_MAX`]. All callers count as having it.
     overdue: u64,
 }
 
@@ -75,6 +75,7 @@ impl EurekaCallers {
 
         let is_full = self.callers.len() + self.cookieless.requests() >= RECORDS_MAX;
         if is_full && !self.callers.contains_key(&id) {
+            // All further callers share one record. Without a sent version it confirms nothing.
             id = CallerId {
                 number: 0,
                 name: "callers that are too many to track".to_owned(),
@@ -84,6 +85,8 @@ impl EurekaCallers {
             return self.cookieless.record(now, id, fetch);
         }
 
+        // A client's first request has no cookie, so it was recorded in `cookieless`. Now that the
+        // cookie has returned, that request becomes the first one of this caller.
         if !self.callers.contains_key(&id)
             && let Some((at, first)) = self.cookieless.take(now, &id)
         {
@@ -105,6 +108,8 @@ impl EurekaCallers {
     pub(super) fn expire(&mut self, now: Duration) {
         self.callers.retain(|_, caller| {
             caller.confirmed = caller.confirmed.max(take_due(&mut caller.pending, now));
+
+            // A caller is kept until it has missed two polls and its cache has expired.
             let [before, last] = caller.intervals;
             now < caller.fetched_at + 2 * before.max(last) + CACHED_FOR
         });
@@ -155,12 +160,15 @@ impl Caller {
 
     fn record(&mut self, now: Duration, fetch: Fetch) {
         if self.last.scope == Scope::Delta && fetch.scope == Scope::All {
-            // The list of the client was wrong.
+            // A full fetch after a delta shows that the delta left the client with a wrong list. So
+            // the revisions that it seemed to have received must not be confirmed.
             self.pending.clear();
         } else {
             let interval = now.saturating_sub(self.fetched_at).min(INTERVAL_MAX);
             self.intervals = [self.intervals[1], interval];
-            // Without a list in this response, the client cannot notice that it has missed a delta.
+
+            // The returned cookie shows that the last response has arrived. That counts only if
+            // this response has a list too. Otherwise the client cannot notice a missed delta.
             if let (Some(sent), Some(_)) = (self.last.sent, fetch.sent)
                 && fetch.returned == Some(sent.sequence)
                 && self.pending.len() < PENDING_MAX

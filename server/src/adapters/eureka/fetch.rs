@@ -44,7 +44,11 @@ const PROGRAM_LETTERS_MAX: usize = 32;
 /// A delta with fewer changes is not compressed.
 const SMALL_DELTA: usize = 16;
 
-/// The deltas of one version that are kept. Callers are at few different versions.
+/// The gzip level of responses, from 1 (fastest) to 9 (smallest).
+const GZIP_LEVEL: u32 = 3;
+
+/// Number of cached responses above which no more deltas are cached. A few are enough, because most
+/// callers have one of the last few versions.
 const KEPT_DELTAS_MAX: usize = 16;
 
 /// What a request asks for.
@@ -54,7 +58,7 @@ pub(super) enum Wanted {
     Delta,
     /// `/apps/NAME`
     Application(ServiceName),
-    /// `/vips/NAME`: the same, in a list of applications.
+    /// `/vips/NAME`: one application, wrapped in a list of applications.
     Vip(ServiceName),
 }
 
@@ -75,7 +79,7 @@ struct State {
     list: List,
     revision: Revision,
     imported: Arc<Imported>,
-    /// The encoded responses of this version.
+    /// The encoded responses for the current version of `list`.
     encoded: HashMap<Encoding, Bytes>,
 }
 
@@ -91,8 +95,9 @@ struct Encoding {
 #[derive(Clone, Copy, Debug)]
 struct Cookie {
     caller: u64,
-    /// The list that the client got last, and its sequence number.
+    /// The id of the list that the client got last.
     list: u64,
+    /// The sequence number of that list when the client got it.
     sequence: u64,
 }
 
@@ -144,7 +149,7 @@ impl Feed {
             Wanted::Application(_) | Wanted::Vip(_) => Scope::OneService,
         };
         let uses_cookie = format == Format::Json && scope != Scope::OneService;
-        let returned = if uses_cookie {
+        let request_cookie = if uses_cookie {
             Cookie::from_headers(headers)
         } else {
             None
@@ -152,9 +157,9 @@ impl Feed {
         let mut fetch = Fetch {
             host: client.address.ip().to_canonical(),
             scope,
-            has_cookie: returned.is_some(),
+            has_cookie: request_cookie.is_some(),
             has_cache: !request.uri.path().starts_with("/eureka/uncached/"),
-            returned: returned
+            returned: request_cookie
                 .filter(|cookie| cookie.list == state.list.id)
                 .map(|cookie| cookie.sequence),
             sent: None,
@@ -171,7 +176,7 @@ impl Feed {
             .and_then(|()| state.respond(&mut fetch, wanted, format, accepts_gzip));
         fetch.is_refused = response.is_err();
 
-        let mut cookie = returned.unwrap_or_else(|| Cookie {
+        let mut cookie = request_cookie.unwrap_or_else(|| Cookie {
             caller: rand::random(),
             list: 0,
             sequence: 0,
@@ -192,13 +197,10 @@ impl Feed {
             fetch,
         );
 
-        let cookie = format!(
-            "{COOKIE_PREFIX}{:x}.{:x}.{:x}; Path=/",
-            cookie.caller, cookie.list, cookie.sequence
-        );
-        // With a cookie, a client without a list would look like a running caller from now on.
+        // A refused client that has no list gets no cookie. A cookie counts as proof of a list, so
+        // that client would look like a running caller from now on.
         let sets_cookie = uses_cookie && !fetch.may_leave_no_list();
-        let set_cookie = sets_cookie.then_some([(SET_COOKIE, cookie)]);
+        let set_cookie = sets_cookie.then(|| [(SET_COOKIE, cookie.header_value())]);
         (
             set_cookie,
             [(CACHE_CONTROL, "no-store")],
@@ -210,8 +212,8 @@ impl Feed {
     /// Refuses a request if this replica's list may be worse than the one that the client has.
     /// After an error a client keeps its list, and tries another replica.
     ///
-    /// `is_new`: the client is known to have no list, so any list is better than none. `is_empty`:
-    /// no instance of Eureka is listed.
+    /// `is_new` says that the client is known to have no list, so that any list is better than
+    /// none. `is_empty` says that this replica lists no instance that registered by Eureka's API.
     fn check(&self, fetch: &Fetch, name: &str, is_new: bool, is_empty: bool) -> Result<(), Status> {
         let parts = &self.parts;
         parts.cluster.require_caught_up()?;
@@ -223,6 +225,8 @@ impl Feed {
         if parts.cluster.possibly_stale() {
             return refuse("this replica has no leader, so its list may be old");
         }
+        // The cookie shows that the client has an earlier version of this very list, so the current
+        // version cannot be worse.
         if fetch.returned.is_some() {
             return Ok(());
         }
@@ -246,19 +250,21 @@ impl Feed {
         Ok(())
     }
 
+    /// Updates the list if it is older than the log index `newest`, or if the bridge has imported
+    /// another list.
     fn update(&self, state: &mut State, newest: u64) {
         let imported = self
             .bridge
             .as_ref()
             .and_then(|bridge| bridge.imported())
             .unwrap_or_else(|| Arc::clone(&state.imported));
-        let has_imported = !Arc::ptr_eq(&imported, &state.imported);
-        if state.revision.0 >= newest && !has_imported {
+        let has_new_import = !Arc::ptr_eq(&imported, &state.imported);
+        if state.revision.0 >= newest && !has_new_import {
             return;
         }
 
         let registry = self.parts.cluster.raft.registry();
-        let sequence = state.list.sequence;
+        let sequence_before = state.list.sequence;
         let listed: BTreeSet<ServiceName> = state.list.services().cloned().collect();
         let changed = registry
             .services()
@@ -268,7 +274,7 @@ impl Feed {
             .iter()
             .filter(|name| registry.service(name).is_none());
         let mut outdated: BTreeSet<&ServiceName> = changed.chain(ended).collect();
-        if has_imported {
+        if has_new_import {
             outdated.extend(imported.keys().chain(state.imported.keys()));
         }
         outdated.retain(|name| self.may_read(name));
@@ -289,7 +295,7 @@ impl Feed {
 
         state.revision = registry.applied().revision();
         state.imported = imported;
-        if state.list.sequence != sequence {
+        if state.list.sequence != sequence_before {
             state.encoded.clear();
         }
         if state.list.services().ne(&listed) {
@@ -321,6 +327,8 @@ impl State {
             Wanted::Delta if changes.is_some() => {
                 self.respond_with_list(changes, format, accepts_gzip)
             }
+            // The changes since the client's version are unknown. A delta with a wrong hash makes
+            // the client fetch the full list.
             Wanted::Delta => {
                 let version = u32::from(rand::random::<u16>());
                 return document(format, "applications", &list::wrong_delta(version));
@@ -345,7 +353,7 @@ impl State {
         Ok(response)
     }
 
-    /// Responds with this number of changes, or with the full list.
+    /// Responds with a delta of the last `changes` changes, or with the full list for `None`.
     fn respond_with_list(
         &mut self,
         changes: Option<usize>,
@@ -425,7 +433,7 @@ fn encode(
 
     let mut body = Vec::new();
     if uses_gzip {
-        let mut gzip = BufWriter::new(GzEncoder::new(&mut body, Compression::new(3)));
+        let mut gzip = BufWriter::new(GzEncoder::new(&mut body, Compression::new(GZIP_LEVEL)));
         write(&mut gzip)?;
         gzip.into_inner()?.finish()?;
     } else {
@@ -435,6 +443,14 @@ fn encode(
 }
 
 impl Cookie {
+    /// The value of the header `Set-Cookie`.
+    fn header_value(self) -> String {
+        format!(
+            "{COOKIE_PREFIX}{:x}.{:x}.{:x}; Path=/",
+            self.caller, self.list, self.sequence
+        )
+    }
+
     fn from_headers(headers: &HeaderMap) -> Option<Cookie> {
         let mut pairs = headers
             .get_all(COOKIE)

@@ -2,8 +2,8 @@
 //!
 //! A client verifies a delta by a hash that only counts the entries of each status. So the list has
 //! one *marker* with the status UNKNOWN, whose id changes with each version. A delta adds the new
-//! marker, and deletes that of the client's cookie. A client that has missed a delta counts two
-//! markers, and fetches the full list.
+//! marker, and deletes the marker of the version in the client's cookie. A client that has missed a
+//! delta counts two markers, and fetches the full list.
 //!
 //! A list in XML has no marker and no true deltas. Its clients keep no cookies, and Prometheus
 //! would take the marker for a target.
@@ -22,10 +22,11 @@ use super::instance_info::{Action, InstanceInfo, InstanceStatus};
 use super::{mapping, slots};
 use crate::callers::views::fallback::Coverage;
 
-/// A client that is further behind fetches the full list, which is encoded only once.
+/// Maximum number of changes that are kept for deltas. A client that is further behind fetches the
+/// full list, which is encoded only once.
 const CHANGES_MAX: usize = 4_096;
 
-/// No service can have this name.
+/// The application that has the marker. No service can have this name.
 const MARKER_APP: &str = "TRIMTAB";
 
 /// The entries of a service, by their ids.
@@ -46,7 +47,7 @@ enum Member {
 
 #[derive(Debug)]
 pub(super) struct List {
-    /// A random number that tells this list from those of other processes.
+    /// A random number that tells this list from the lists of other processes.
     pub(super) id: u64,
     /// The number of changes of entries.
     pub(super) sequence: u64,
@@ -70,7 +71,8 @@ pub(super) fn application(
         })
         .collect();
 
-    // The old Eureka lists an instance for some time after it has moved.
+    // The old Eureka still lists an instance for some time after the instance has moved here. That
+    // entry is left out, so that the instance is not listed twice.
     let has_moved = |info: &InstanceInfo| {
         view.zip(mapping::instance_id(info.id()).ok())
             .is_some_and(|(view, id)| view.instances.get(&id).is_some())
@@ -143,6 +145,7 @@ impl List {
         let mut old = self.applications.remove(service).unwrap_or_default();
         self.entries = self.entries - old.len() + new.as_ref().map_or(0, BTreeMap::len);
 
+        // Each id of `new` is removed from `old`, so the ids that remain there were deleted.
         let changed: Vec<Arc<str>> = new
             .iter()
             .flatten()
@@ -162,7 +165,8 @@ impl List {
 
     /// The number of changes after a sequence number. `None` if they are not known.
     pub(super) fn changes_since(&self, sequence: u64) -> Option<usize> {
-        let count = usize::try_from(self.sequence.checked_sub(sequence)?).ok()?;
+        let behind = self.sequence.checked_sub(sequence)?;
+        let count = usize::try_from(behind).ok()?;
         (count <= self.changes.len()).then_some(count)
     }
 

@@ -40,7 +40,8 @@ const URL_KEYS: [&str; 3] = [
 const GROUP_KEY: &str = "trimtab.group";
 const ZONE_KEY: &str = "zone";
 
-/// It is never returned, because Spring's weighted balancer would apply it a second time.
+/// The key of an instance's weight. The weight is never returned to callers, because Spring's
+/// weighted balancer would apply it a second time.
 pub(super) const WEIGHT_KEY: &str = "weight";
 
 /// The duration of a lease by default, as in Eureka.
@@ -84,7 +85,8 @@ pub(super) fn original_id(instance: &Instance) -> String {
 /// The message names Spring's property.
 pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
     let service = service(&info.app)?;
-    // Callers look up this name. So one service could take the calls of another.
+    // Callers look up a service by its virtual host name. If that could differ from the name of the
+    // application, one service could take the calls of another.
     if !info.vip_address.is_empty() && !info.vip_address.eq_ignore_ascii_case(&info.app) {
         return Err(Invalid::new(
             "eureka.instance.virtual-host-name",
@@ -164,7 +166,10 @@ pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
         })
     });
 
-    let zone = Some((ZONE_KEY, instance.zone().as_str())).filter(|(_, zone)| !zone.is_empty());
+    let zone = match instance.zone().as_str() {
+        "" => None,
+        zone => Some((ZONE_KEY, zone)),
+    };
     let metadata = stored
         .iter()
         .filter(|(key, _)| !key.starts_with("trimtab.") && *key != WEIGHT_KEY)
@@ -202,7 +207,7 @@ pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
     }
 }
 
-/// Spring calls `hostName`, on the secure port if that is enabled.
+/// The address that Spring calls: `hostName`, with the secure port if that is enabled.
 fn address(info: &InstanceInfo) -> Result<Address, Invalid> {
     let port = if info.secure_port.is_enabled {
         info.secure_port
@@ -216,7 +221,8 @@ fn address(info: &InstanceInfo) -> Result<Address, Invalid> {
     Address::parse(&address).map_err(|invalid| invalid.at("eureka.instance.hostname with its port"))
 }
 
-/// An instance is SUSPECT after two thirds of its TTL. That must not happen between two keepalives.
+/// The TTL of a lease. It is at least twice the interval of the keepalives, because an instance is
+/// SUSPECT after two thirds of its TTL, and that must not happen between two keepalives.
 fn ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
     let seconds = NonZeroU32::new(lease.duration_in_secs).map_or(LEASE_SECONDS, NonZeroU32::get);
     let millis = (u64::from(seconds) * 1_000).clamp(TTL_MS_MIN, TTL_MS_MAX);
@@ -243,13 +249,8 @@ fn metadata<'a>(
         &info.health_check_url,
     ]
     .map(|url| {
-        let url = url.as_deref()?;
-        Some(
-            url.strip_prefix(&origin)
-                .filter(|path| path.starts_with('/'))
-                .unwrap_or(url)
-                .to_owned(),
-        )
+        url.as_deref()
+            .map(|url| without_origin(url, &origin).to_owned())
     });
 
     let has_other_ip = !["", &info.host_name].contains(&info.ip_addr.as_str());
@@ -263,7 +264,7 @@ fn metadata<'a>(
         (STARTED_KEY, Some(info.last_updated_timestamp.to_string())),
         (CHANGED_KEY, Some(info.last_dirty_timestamp.to_string())),
         ("trimtab.protocol", Some("http1".to_owned())),
-        // This reserves room for the list.
+        // This placeholder reserves room for the list of dropped keys, which replaces it below.
         (DROPPED_KEY, Some("-".repeat(DROPPED_BYTES_MAX))),
     ];
     let mut pairs: BTreeMap<_, _> = needed
@@ -281,7 +282,7 @@ fn metadata<'a>(
         .zip(urls)
         .chain([(metrics_endpoint::KEY, Some(actuator_metrics(info)))])
         .filter_map(|(key, value)| Some((key, value?)));
-    // These come last, so that they can replace the protocol and the endpoint of the metrics.
+    // The client's pairs come last, so that they can replace the protocol and the metrics endpoint.
     let from_client = info
         .metadata
         .iter()
@@ -308,7 +309,16 @@ fn metadata<'a>(
     checked(pairs)
 }
 
-/// The URL of the health check shows the context path and Actuator's base path.
+/// The path of `url` if the URL is at `origin`, and otherwise the whole URL.
+fn without_origin<'a>(url: &'a str, origin: &str) -> &'a str {
+    match url.strip_prefix(origin) {
+        Some(path) if path.starts_with('/') => path,
+        _ => url,
+    }
+}
+
+/// Where Spring's Actuator serves the metrics of an instance. The path is derived from the URL of
+/// the health check, which shows the context path and Actuator's base path.
 fn actuator_metrics(info: &InstanceInfo) -> String {
     let health = info
         .health_check_url

@@ -25,11 +25,11 @@ use crate::errors::from_invalid;
 use crate::instances::writer::{InstanceWriter, RegistersAgain};
 use crate::wall_clock;
 
-/// The reason in the history. No decision depends on it.
+/// The reason that the history shows for a drain by Eureka's API. No decision depends on this text.
 const DRAIN_REASON: &str = "its status was set by Eureka's API";
 
-/// Of two guessed routes, the one with the earlier time wins. This is added to the time of a client
-/// without TLS. It is several centuries, so such a guess loses against each other one.
+/// Of two guessed routes, the one with the earlier time wins. This delay of several centuries is
+/// added to the time of a client without TLS, so that its guess loses against any client with TLS.
 const PLAIN_TEXT_LATER_MS: u64 = 1 << 44;
 
 #[derive(Debug)]
@@ -80,7 +80,8 @@ impl Target<'_> {
         let mut command = mapping::to_command(info).map_err(from_invalid)?;
         parts.cluster.raft.room_for(1)?;
         parts.cluster.raft.read_barrier().await?;
-        let before = self.local();
+
+        let before = self.stored_instance();
         self.check_conflicts(&command, before.as_deref())?;
         if let Some(keys) = command.instance.metadata.get(mapping::DROPPED_KEY) {
             warn!(service = %self.service, instance = %self.id, keys, "dropped invalid metadata of a Eureka instance");
@@ -96,12 +97,16 @@ impl Target<'_> {
         let is_same_process = stored
             .as_ref()
             .is_some_and(|stored| stored.last_updated_timestamp == info.last_updated_timestamp);
-        // A replica that hung delivers a request late, or a process stops after its successor has
-        // started.
+
+        // An outdated request is ignored in two cases: a replica that hung delivers it late, or a
+        // process reports DOWN after its successor has registered. Applying it would overwrite the
+        // newer state.
         if is_outdated && (is_same_process || is_down(info.status)) {
             return Ok(());
         }
 
+        // A process that reports DOWN keeps its lease, and only its status is set below. Any other
+        // request registers the instance again.
         let same_process = if is_same_process { before } else { None };
         let lease = match &same_process {
             Some(before) if is_down(info.status) => before.lease,
@@ -114,23 +119,28 @@ impl Target<'_> {
         };
 
         if is_down(info.status) {
-            let lease = LeaseKey {
-                service: self.service.clone(),
-                instance: self.id.clone(),
-                lease,
-            };
-            let status = SetStatus {
-                lease,
-                status: DeclaredStatus::Draining,
-                reason: Reason::shortened("the application reports that it is not UP"),
-                sequence: 0,
-                at_ms: wall_clock::now_ms(),
-            };
-            self.writer().set_status(status).await?;
+            self.declare_draining(lease).await?;
         }
 
         self.end_earlier_drain(info).await?;
         self.forward(Forward::Change);
+        Ok(())
+    }
+
+    async fn declare_draining(&self, lease: Revision) -> Result<(), Status> {
+        let lease = LeaseKey {
+            service: self.service.clone(),
+            instance: self.id.clone(),
+            lease,
+        };
+        let status = SetStatus {
+            lease,
+            status: DeclaredStatus::Draining,
+            reason: Reason::shortened("the application reports that it is not UP"),
+            sequence: 0,
+            at_ms: wall_clock::now_ms(),
+        };
+        self.writer().set_status(status).await?;
         Ok(())
     }
 
@@ -144,17 +154,20 @@ impl Target<'_> {
         self.client.require_service(&self.service)?;
         parts.cluster.require_caught_up()?;
 
-        let Some(instance) = self.local() else {
+        let Some(instance) = self.stored_instance() else {
             self.registrar.first_minute.note_earlier_client();
             return Err(self.unknown());
         };
         self.check_owner(&instance)?;
 
         let stored = mapping::to_info(&self.service, &instance);
-        // A report of DOWN does not store its timestamp.
-        let is_down = is_down(status) && instance.status() == instance::Status::Draining;
+
+        // The client must register again if it has changes that the registry lacks, which a newer
+        // timestamp shows. A report of DOWN does not store its timestamp, so the timestamps are not
+        // compared while the instance stays down.
+        let stays_down = is_down(status) && instance.status() == instance::Status::Draining;
         let is_up_again = status == InstanceStatus::Up && stored.status == InstanceStatus::Down;
-        if is_up_again || (!is_down && last_dirty_timestamp > stored.last_dirty_timestamp) {
+        if is_up_again || (!stays_down && last_dirty_timestamp > stored.last_dirty_timestamp) {
             return Err(self.unknown());
         }
 
@@ -173,7 +186,7 @@ impl Target<'_> {
     }
 
     pub(super) async fn deregister(&self) -> Result<(), Status> {
-        let lease = self.for_change().await?.lease_key(&self.service);
+        let lease = self.instance_to_change().await?.lease_key(&self.service);
         self.writer().deregister(lease, None).await?;
         self.forward(Forward::Change);
         if self.drain().is_some_and(|drain| drain.process.is_some()) {
@@ -184,7 +197,7 @@ impl Target<'_> {
 
     /// Drains the instance, or ends that drain. An operator's drain stays.
     pub(super) async fn set_drained(&self, is_drained: bool) -> Result<(), Status> {
-        let instance = self.for_change().await?;
+        let instance = self.instance_to_change().await?;
         let process = mapping::to_info(&self.service, &instance).last_updated_timestamp;
 
         match (self.drain(), is_drained) {
@@ -209,11 +222,11 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// The instance, also if it gets no calls.
+    /// The entry of the instance, even if the instance gets no calls.
     pub(super) fn get(&self) -> Result<InstanceInfo, Status> {
         self.parts().cluster.require_caught_up()?;
         let instance = self
-            .local()
+            .stored_instance()
             .filter(|instance| is_of_eureka(instance))
             .ok_or_else(|| self.unknown())?;
 
@@ -230,14 +243,16 @@ impl Target<'_> {
 
     /// Refuses a registration that would replace an instance that is not the client's own.
     fn check_conflicts(&self, command: &Register, before: Option<&Instance>) -> Result<(), Status> {
-        // A client without TLS must not keep an id from one with a certificate.
+        // A client with a certificate may replace an instance that registered without TLS.
+        // Otherwise anybody could block an id by registering it first.
         if let Some(before) = before
             && (self.client.identity().is_none() || !came_as_plain_text(before))
         {
             self.check_owner(before)?;
         }
 
-        // The registry removes an instance whose address another one registers.
+        // The registry removes an instance whose address another one registers. A client without
+        // TLS must not be able to remove an instance with a certificate in that way.
         let takes_address = |other: &Arc<Instance>| {
             *other.address() == command.instance.address && !came_as_plain_text(other)
         };
@@ -262,15 +277,15 @@ impl Target<'_> {
         } else {
             RegistersAgain::ForEachStatus
         };
-        let asked = RegisterBatch {
+        let batch = RegisterBatch {
             first,
             others: Vec::new(),
         };
-        Ok(self.writer().register(asked, again).await?.lease)
+        Ok(self.writer().register(batch, again).await?.lease)
     }
 
-    /// These instances cannot report the route of a lost cluster. The oldest release is the best
-    /// guess.
+    /// Guesses the route of a cluster that has lost its data. Eureka's clients cannot report the
+    /// route, so each proposes its own group with its start time, and the oldest release wins.
     fn guess_route(&self, command: &Register, info: &InstanceInfo) -> Option<KnownRoute> {
         let registry = self.parts().cluster.raft.registry();
         let mut others = registry
@@ -281,7 +296,8 @@ impl Target<'_> {
             && info.status == InstanceStatus::Up
             && (!self.is_plain_text() || others.all(|other| came_as_plain_text(other)));
 
-        // Spring sets `lastDirtyTimestamp` to the present before it registers again.
+        // The earlier of the two timestamps is taken as the start, because Spring sets
+        // `lastDirtyTimestamp` to the present before it registers again.
         let times = [info.last_updated_timestamp, info.last_dirty_timestamp]
             .into_iter()
             .filter(|at_ms| *at_ms > 0);
@@ -295,8 +311,10 @@ impl Target<'_> {
         may_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
     }
 
-    /// As in Eureka, a status ends with its process. Otherwise a rolling restart would leave all
-    /// instances drained. A client without timestamps registers only at its start or after a lost
+    /// Ends a drain that was set for an earlier process, as Eureka does. Otherwise a rolling
+    /// restart would leave all instances drained.
+    ///
+    /// A client without timestamps registers only at its start or after a lost
     /// lease, so each of its registrations counts as a new process.
     async fn end_earlier_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
         let process = info.last_updated_timestamp;
@@ -341,10 +359,10 @@ impl Target<'_> {
     }
 
     /// The current instance, if it is the one that the client means.
-    async fn for_change(&self) -> Result<Arc<Instance>, Status> {
+    async fn instance_to_change(&self) -> Result<Arc<Instance>, Status> {
         self.client.require_service(&self.service)?;
         self.parts().cluster.raft.read_barrier().await?;
-        let instance = self.local().ok_or_else(|| self.unknown())?;
+        let instance = self.stored_instance().ok_or_else(|| self.unknown())?;
         self.check_owner(&instance)?;
         Ok(instance)
     }
@@ -367,7 +385,7 @@ impl Target<'_> {
         self.parts().writer(self.client)
     }
 
-    fn local(&self) -> Option<Arc<Instance>> {
+    fn stored_instance(&self) -> Option<Arc<Instance>> {
         self.parts()
             .cluster
             .raft

@@ -182,7 +182,8 @@ fn routes(api: Api) -> Router {
         .with_state(Arc::new(api))
 }
 
-/// Without TLS, any page in the browser of an engineer could otherwise register instances.
+/// Refuses requests with the header `Origin`, which browsers set. Without TLS, any page in an
+/// engineer's browser could otherwise register instances.
 async fn refuse_web_pages(request: Request) -> Result<Request, HttpError> {
     if request.headers().contains_key(ORIGIN) {
         return Err(Status::permission_denied("this port takes no requests of web pages").into());
@@ -190,8 +191,10 @@ async fn refuse_web_pages(request: Request) -> Result<Request, HttpError> {
     Ok(request)
 }
 
-/// Spring logs neither the body nor the reason phrase of an error. But it logs a header `Location`
-/// that is no URI. Other clients ignore that header in an error.
+/// Copies the reason for a refusal into the header `Location`, so that it appears in Spring's log.
+///
+/// Spring logs neither the body nor the reason phrase of an error, but it does log a `Location`
+/// that is not a valid URI. Other clients ignore that header in an error.
 async fn explain(method: Method, mut response: Response) -> Response {
     let status = response.status();
     if !status.is_client_error() || status == StatusCode::NOT_FOUND {
@@ -207,7 +210,8 @@ async fn explain(method: Method, mut response: Response) -> Response {
     );
     if let Ok(value) = HeaderValue::try_from(reason) {
         response.headers_mut().insert(LOCATION, value);
-        // Spring fails before that, if the body of a keepalive's response is no instance.
+        // Spring parses the body of a keepalive's response as an instance. It would fail on the
+        // error's body before it logs the header, so the body is removed.
         if method == Method::PUT {
             response.headers_mut().remove(CONTENT_LENGTH);
             *response.body_mut() = Body::empty();

@@ -54,7 +54,8 @@ pub(super) struct HostResolver {
     services: Mutex<HashMap<ServiceName, Hosts>>,
     /// Number of completed rounds of all services.
     rounds: watch::Sender<u64>,
-    is_asked: Notify,
+    /// Wakes [`HostResolver::run`] when a service has names that were never looked up.
+    new_names: Notify,
 }
 
 /// The host names of one service.
@@ -69,8 +70,8 @@ struct Hosts {
     is_busy: bool,
     /// Since when there have always been names whose first lookup is in progress.
     pending_since: Option<Instant>,
-    /// Whether that was too long ago. New names do not begin a new wait: otherwise one service
-    /// could delay the updates of all services of a client.
+    /// Whether the service has waited for longer than [`PENDING_MAX`]. While this is set, new names
+    /// begin no new wait. Otherwise one service could delay all updates of a client.
     is_overdue: bool,
 }
 
@@ -78,7 +79,7 @@ struct Hosts {
 struct Host {
     found: Resolution,
     /// The last round in which the name was used.
-    asked_in: u64,
+    used_in_round: u64,
 }
 
 impl HostResolver {
@@ -93,14 +94,14 @@ impl HostResolver {
         let host = hosts.known.entry(address.clone()).or_insert_with(|| {
             hosts.has_new = true;
             hosts.pending_since.get_or_insert_with(Instant::now);
-            self.is_asked.notify_one();
+            self.new_names.notify_one();
             Host {
                 found: Resolution::Pending,
-                asked_in: 0,
+                used_in_round: 0,
             }
         });
 
-        host.asked_in = hosts.round;
+        host.used_in_round = hosts.round;
         match host.found {
             Resolution::Pending if hosts.is_overdue => (Resolution::NotFound, true),
             found => (found, true),
@@ -165,9 +166,9 @@ impl HostResolver {
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
-            let begun = tokio::select! {
-                _ = refresh.tick() => self.begin(|_| true),
-                () = self.is_asked.notified() => self.begin(|hosts| hosts.has_new),
+            let new_rounds = tokio::select! {
+                _ = refresh.tick() => self.begin_rounds(|_| true),
+                () = self.new_names.notified() => self.begin_rounds(|hosts| hosts.has_new),
                 Some(()) = rounds.next() => continue,
                 _ = check.tick() => {
                     self.end_waits();
@@ -175,10 +176,10 @@ impl HostResolver {
                 }
             };
 
-            for (service, names) in begun {
+            for (service, names) in new_rounds {
                 let permits = &permits;
                 rounds.push(async move {
-                    // Fails only if the semaphore is closed.
+                    // This fails only if the semaphore is closed, which never happens here.
                     let _permit = permits.acquire().await;
                     self.look_up_all(&service, names).await;
                 });
@@ -186,17 +187,18 @@ impl HostResolver {
         }
     }
 
-    /// Begins a round for each service that has none in progress and is `due`. Returns the names.
-    fn begin(&self, due: impl Fn(&Hosts) -> bool) -> Vec<(ServiceName, Vec<Address>)> {
-        let mut begun = Vec::new();
+    /// Begins a round for each service that has none in progress and is `due`. Returns the names
+    /// to look up for each of these services.
+    fn begin_rounds(&self, due: impl Fn(&Hosts) -> bool) -> Vec<(ServiceName, Vec<Address>)> {
+        let mut new_rounds = Vec::new();
         for (service, hosts) in &mut *self.services() {
             if !hosts.is_busy && due(hosts) {
                 hosts.is_busy = true;
                 hosts.has_new = false;
-                begun.push((service.clone(), hosts.known.keys().cloned().collect()));
+                new_rounds.push((service.clone(), hosts.known.keys().cloned().collect()));
             }
         }
-        begun
+        new_rounds
     }
 
     async fn look_up_all(&self, service: &ServiceName, names: Vec<Address>) {
@@ -217,6 +219,7 @@ impl HostResolver {
             if let Some(host) = hosts.known.get_mut(&address) {
                 host.found = match (found, host.found) {
                     (Some(at), _) => Resolution::Address(at),
+                    // After a failed lookup, the previous address stays in use.
                     (None, before @ Resolution::Address(_)) => before,
                     (None, _) => Resolution::NotFound,
                 };
@@ -226,7 +229,7 @@ impl HostResolver {
         let round = hosts.round;
         hosts
             .known
-            .retain(|_, host| host.asked_in + ROUNDS_KEPT >= round);
+            .retain(|_, host| host.used_in_round + ROUNDS_KEPT >= round);
         hosts.round += 1;
         hosts.is_busy = false;
         if hosts
@@ -239,7 +242,7 @@ impl HostResolver {
         }
 
         if hosts.has_new {
-            self.is_asked.notify_one();
+            self.new_names.notify_one();
         }
         if hosts.known.is_empty() {
             services.remove(service);
@@ -254,10 +257,14 @@ impl HostResolver {
     }
 }
 
-/// Looks up a host name. Always returns the same one of several addresses.
+/// Looks up a host name. Of several addresses the lowest is returned, so that the result does not
+/// depend on their order.
 async fn look_up(address: &Address) -> Option<SocketAddr> {
-    let found = timeout(LOOKUP_TIMEOUT, lookup_host(address.to_string())).await;
-    found.ok()?.ok()?.min()
+    match timeout(LOOKUP_TIMEOUT, lookup_host(address.to_string())).await {
+        Ok(Ok(addresses)) => addresses.min(),
+        // The lookup has failed or timed out.
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
 #[cfg(test)]

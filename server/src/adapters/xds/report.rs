@@ -34,7 +34,7 @@ pub(super) struct Target {
     subject: Subject,
     /// The group of the cluster, unless it has ended.
     routed: Option<GroupName>,
-    /// The group of the locality. It is another one after a fallback.
+    /// The group of the locality, which took the calls. After a fallback it differs from `routed`.
     pub(super) group: GroupName,
 }
 
@@ -49,11 +49,16 @@ impl Target {
         let (service, routed) = names::group(cluster)?;
         let latest = latest(&service);
         let group = GroupName::parse(region).unwrap_or_else(|_| routed.clone());
+        if !latest.has_group(&group) {
+            return None;
+        }
+
+        let is_by_name = names::chosen(cluster) == Chosen::ByName;
+        let subject = Subject::new(&latest.present()?.view, None).by_rule(is_by_name);
         Some(Target {
-            subject: Subject::new(&latest.present()?.view, None)
-                .by_rule(names::chosen(cluster) == Chosen::ByName),
-            routed: Some(routed).filter(|group| latest.has_group(group)),
-            group: Some(group).filter(|group| latest.has_group(group))?,
+            subject,
+            routed: latest.has_group(&routed).then_some(routed),
+            group,
             latest,
         })
     }
@@ -115,12 +120,14 @@ impl Report {
     /// Adds calls only to their group.
     pub(super) fn add_to_group(&mut self, target: &Target, load: Load) {
         self.add(target.subject(Some(target.group.clone())), load);
+        // After a fallback, the calls also count as unreachable for the group they were meant for.
         if target.routed.as_ref() != Some(&target.group) {
             self.add_unreachable(target, load.calls);
         }
     }
 
-    /// Adds the time of successful calls to an instance. That of its group comes from a histogram.
+    /// Adds the time of successful calls to an instance. The time of the instance's group is not
+    /// added here, because it comes from a histogram.
     pub(super) fn add_instance_latency(
         &mut self,
         target: &Target,
@@ -136,7 +143,8 @@ impl Report {
         }
     }
 
-    /// Adds calls that no instance accepted. Those by rule or by name count for their group.
+    /// Adds calls that no instance accepted. Calls by rule or by name count for the group that
+    /// they named. Calls by weight count without a group, and as unreachable for their cluster.
     pub(super) fn add_refused(&mut self, target: &Target, calls: u64) {
         let mut subject = target.subject(None);
         if subject.is_by_name {
@@ -151,9 +159,9 @@ impl Report {
         let subject = target.subject(Some(target.group.clone()));
         if subject.is_by_name || row.status != Status::NO_INSTANCE {
             let Reported { load, table, .. } = self.loads.entry(subject).or_default();
-            load.sticky_calls = load
-                .sticky_calls
-                .saturating_add(row.set.map_or(0, |_| row.sums.calls));
+            if row.set.is_some() {
+                load.sticky_calls = load.sticky_calls.saturating_add(row.sums.calls);
+            }
             table.add(method, row);
         }
     }

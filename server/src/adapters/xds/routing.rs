@@ -33,7 +33,7 @@ pub struct Routing {
     /// Clusters that get no calls yet. The route names them so that the client subscribes to them.
     pub announced: Split,
     pub details: Details,
-    /// All clusters of the other fields.
+    /// The names of all clusters that the route mentions, including the announced ones.
     clusters: BTreeSet<String>,
 }
 
@@ -51,7 +51,8 @@ pub enum Details {
 }
 
 impl Details {
-    /// `has_alarm`: the calls of the service fail, and `status` should name their methods.
+    /// Chooses the details for a service. `has_alarm` says that calls to the service fail, in which
+    /// case `trimtab status` should name their methods.
     pub(super) fn new(view: &ServiceView, has_alarm: bool) -> Details {
         let is_split = view.effective_route().weights.only().is_none();
         match view.canary.clone() {
@@ -124,12 +125,17 @@ impl Routing {
 
     fn with_clusters(mut self) -> Routing {
         let announced = self.announced.iter().map(|(name, _)| name);
-        self.clusters = self.called().chain(announced).cloned().collect();
+        self.clusters = self
+            .clusters_with_calls()
+            .chain(announced)
+            .cloned()
+            .collect();
         self
     }
 
-    /// The clusters that can get calls. Buckets have the same clusters as the weights.
-    fn called(&self) -> impl Iterator<Item = &String> {
+    /// The clusters that can get calls. The buckets are not read, because they have the same
+    /// clusters as the weights.
+    fn clusters_with_calls(&self) -> impl Iterator<Item = &String> {
         self.rules
             .iter()
             .map(|(_, split)| split)
@@ -141,11 +147,11 @@ impl Routing {
 
     /// This routing, with the new clusters of `next` announced. `None` if `next` has none.
     pub(super) fn announcing(&self, next: &Routing) -> Option<Routing> {
-        let called: BTreeSet<&String> = self.called().collect();
+        let in_use: BTreeSet<&String> = self.clusters_with_calls().collect();
         let announced: Split = next
             .clusters
             .iter()
-            .filter(|name| !called.contains(name))
+            .filter(|name| !in_use.contains(name))
             .map(|name| (name.clone(), 1))
             .collect();
         if announced.is_empty() {
@@ -159,17 +165,20 @@ impl Routing {
         Some(routing.with_clusters())
     }
 
-    /// The earlier routing of a client that subscribes to these clusters. `None` if they do not
-    /// show it: several are for weighted calls, or one belongs to no current rule. A guess could
-    /// send all calls to a canary, or the calls of a rule to another group.
+    /// Infers the routing that a client got on an earlier stream from the clusters that it
+    /// subscribes to.
+    ///
+    /// Returns `None` if the clusters do not determine the routing: there is not exactly one for
+    /// weighted calls, or one belongs to no current rule. A guess could send all calls to a canary,
+    /// or the calls of a rule to another group.
     pub(super) fn restricted_to(&self, clusters: &BTreeSet<&String>) -> Option<Routing> {
         let weighted = clusters
             .iter()
-            .find(|name| names::chosen(name) == Chosen::ByWeight);
+            .find(|name| names::chosen(name) == Chosen::ByWeight)?;
 
         let mut routing = Routing {
             buckets: Vec::new(),
-            weights: vec![(String::clone(weighted?), 1)],
+            weights: vec![(String::clone(weighted), 1)],
             ..self.clone()
         };
         routing
@@ -207,28 +216,37 @@ fn bucket_ranges<'a>(
         .filter(|group| group.weight > 0)
         .map(|group| (group.name, group.weight))
         .collect();
+    // A single group gets all calls, whatever their buckets are.
     if active.len() < 2 {
         return Vec::new();
     }
 
+    // The calls go to fallback groups, for which the route has no ranges to preserve.
     if coverage.level != Level::Weighted {
         return divide(0..WHOLE, &active);
     }
 
     let order = &route.bucket_order;
     active.sort_by_key(|(group, _)| order.iter().position(|other| other == *group));
-    let weight = |name: &GroupName| {
+    let active_weight = |name: &GroupName| {
         let found = active.iter().find(|(group, _)| *group == name);
         found.map(|(_, weight)| *weight)
     };
 
+    // A group that takes no calls first gets the range of its weight in the route. That range is
+    // then divided among the active groups.
     let ordered: Vec<(&GroupName, u32)> = order
         .iter()
-        .map(|group| (group, weight(group).unwrap_or(route.weights.get(group))))
+        .map(|group| {
+            (
+                group,
+                active_weight(group).unwrap_or(route.weights.get(group)),
+            )
+        })
         .collect();
     divide(0..WHOLE, &ordered)
         .into_iter()
-        .flat_map(|(range, group)| match weight(group) {
+        .flat_map(|(range, group)| match active_weight(group) {
             Some(_) => vec![(range, group)],
             None => divide(range, &active),
         })
@@ -242,14 +260,14 @@ fn divide<'a>(
 ) -> Vec<(Range<u32>, &'a GroupName)> {
     let whole: u64 = groups.iter().map(|(_, weight)| u64::from(*weight)).sum();
     let length = u64::from(range.end - range.start);
-    let at = |weight: u64| range.start + (length * weight / whole.max(1)) as u32;
+    let boundary = |weight: u64| range.start + (length * weight / whole.max(1)) as u32;
 
     let mut parts = Vec::new();
-    let mut so_far = 0;
+    let mut summed_weight = 0;
     for &(group, weight) in groups {
-        let start = at(so_far);
-        so_far += u64::from(weight);
-        let part = start..at(so_far);
+        let start = boundary(summed_weight);
+        summed_weight += u64::from(weight);
+        let part = start..boundary(summed_weight);
         if !part.is_empty() {
             parts.push((part, group));
         }
@@ -265,7 +283,8 @@ fn fit(mut weights: Vec<(String, u64)>) -> Split {
     let sum: u64 = weights.iter().map(|(_, weight)| weight).sum();
     let divisor = match sum / u64::from(u32::MAX) + 1 {
         1 => 1,
-        // Half of the range, to leave room for weights that are raised to 1.
+        // The scaled weights use only half of the range of a `u32`. That leaves room for the small
+        // weights that the division turns into 0, and that are raised to 1 below.
         divisor => divisor * 2,
     };
 

@@ -50,6 +50,7 @@ use crate::raft::health::Health;
 use crate::raft::serving::Serving;
 use crate::tasks::joined;
 
+/// How long the connections get to end when the port closes, before their server is aborted.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 
 /// Interval between two attempts to bind the address.
@@ -94,7 +95,7 @@ impl XdsServer {
             match opened.and_then(|bound| bound.socket.listen(BACKLOG)) {
                 Ok(listener) => {
                     info!(%address, "xDS clients can connect");
-                    open(listener, acceptor.clone(), &parts).await;
+                    serve_while_open(listener, acceptor.clone(), &parts).await;
                 }
                 Err(error) => {
                     warn!(%address, %error, "cannot listen for xDS clients; trying again");
@@ -113,7 +114,7 @@ impl XdsServer {
                     .await;
             }
 
-            stop.run_until_cancelled(until_serving(&parts, true)).await;
+            stop.run_until_cancelled(until_serving(&parts)).await;
         }
     }
 }
@@ -131,10 +132,16 @@ async fn caught_up(parts: &Parts) {
     }
 }
 
-/// Waits until this replica can serve, or until it cannot.
-async fn until_serving(parts: &Parts, can_serve: bool) {
-    let is_reached = |health: &Health| (health.serving == Serving::Yes) == can_serve;
-    parts.cluster.raft.wait_for_health(is_reached).await;
+/// Waits until this replica can serve.
+async fn until_serving(parts: &Parts) {
+    let can_serve = |health: &Health| health.serving == Serving::Yes;
+    parts.cluster.raft.wait_for_health(can_serve).await;
+}
+
+/// Waits until this replica cannot serve.
+async fn until_not_serving(parts: &Parts) {
+    let cannot_serve = |health: &Health| health.serving != Serving::Yes;
+    parts.cluster.raft.wait_for_health(cannot_serve).await;
 }
 
 /// Waits until clients should connect to another replica: this one lost the leader, or has served
@@ -144,6 +151,7 @@ async fn should_close(parts: &Parts) {
     loop {
         if parts.cluster.is_cut_off() {
             let is_back = handle.wait_for_health(|health| !health.is_cut_off());
+            // The result is not needed, because the check below shows whether a leader is back.
             let _ = timeout(SERVED_FOR, is_back).await;
         } else {
             handle.wait_for_health(Health::is_cut_off).await;
@@ -156,7 +164,7 @@ async fn should_close(parts: &Parts) {
 }
 
 /// Serves until the port should close.
-async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
+async fn serve_while_open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
     let closing = CancellationToken::new();
     let snapshots = Arc::new(SnapshotCache::default());
     let service = Service {
@@ -174,8 +182,8 @@ async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
     };
 
     let answer = service_fn(move |request: Request<axum::body::Body>| {
-        let answered = service.answer(request.map(Body::new));
-        ready(Ok(answered.unwrap_or_else(Status::into_http)))
+        let response = service.answer(request.map(Body::new));
+        ready(Ok(response.unwrap_or_else(Status::into_http)))
     });
     let routes = Routes::from(Router::new().fallback_service(answer));
 
@@ -190,7 +198,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
         }
         () = snapshots.hosts.run() => {}
         () = should_close(parts) => {}
-        () = until_serving(parts, false) => {}
+        () = until_not_serving(parts) => {}
         () = parts.cluster.stop.cancelled() => {}
     }
 
@@ -223,7 +231,8 @@ impl Service {
         }
     }
 
-    fn count(
+    /// Counts the calls in one export of an Envoy.
+    fn count_export(
         &self,
         client: &ClientConnection,
         part_of: &str,
@@ -269,18 +278,18 @@ impl Service {
     fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let shared = self.shared.clone();
-        let until = self.end_of_stream(&client);
+        let end = self.end_of_stream(&client);
 
         let (head, body) = request.into_parts();
         match head.uri.path().rsplit('/').next() {
             Some("StreamAggregatedResources") => {
                 let permit = Permit::for_stream(&head.extensions, Resource::Subscriptions);
                 let session = Session::new(shared, client, permit, codec::discovery_requests(body));
-                Ok(codec::responses(session.responses().take_until(until)))
+                Ok(codec::responses(session.responses().take_until(end)))
             }
             Some("StreamLoadStats") => {
                 let reports = LoadReports::new(shared, client, codec::load_reports(body));
-                Ok(codec::responses(reports.take_until(until)))
+                Ok(codec::responses(reports.take_until(end)))
             }
             Some("Export") => {
                 let service = self.clone();
@@ -292,8 +301,8 @@ impl Service {
                     .to_owned();
                 let done = codec::exports(body)
                     .take(1)
-                    .map_ok(move |export| service.count(&client, &part_of, &export));
-                Ok(codec::responses(done.take_until(until)))
+                    .map_ok(move |export| service.count_export(&client, &part_of, &export));
+                Ok(codec::responses(done.take_until(end)))
             }
             _ => Err(Status::unimplemented("this port serves only xDS")),
         }

@@ -27,8 +27,8 @@ const RETAINED_MAX: usize = 2 * GROUPS_MAX;
 /// Memory of a retained cluster without its endpoints, in bytes.
 const RETAINED_BYTES: usize = 256;
 
-/// The routing of a snapshot. A stream keeps an old route for long, and the endpoints can have
-/// megabytes.
+/// The routing of a snapshot, without its endpoints. A stream may keep an old route for a long
+/// time, and the endpoints of a whole snapshot can take megabytes.
 #[derive(Clone, Debug)]
 pub(super) struct Route {
     pub(super) routing: Arc<Routing>,
@@ -52,18 +52,28 @@ impl Route {
 /// A cluster that has no endpoints any more but that the client may still call.
 #[derive(Debug)]
 pub(super) struct RetainedCluster {
-    /// Its last endpoints. `None` if the client got it on another stream.
+    /// The last endpoints of the cluster. `None` if the client got the cluster on another stream.
     pub(super) resource: Option<Arc<Resource>>,
     policy: ClusterPolicy,
     /// Time until which to wait for calls that already chose the cluster.
-    sent_by: Option<Duration>,
+    drains_until: Option<Duration>,
+}
+
+/// An update that leaves the service without callable endpoints, and waits for [`OUTAGE_DELAY`].
+#[derive(Debug)]
+struct PendingOutage {
+    /// When the first such update came.
+    since: Duration,
+    /// The latest snapshot. `None` if the service is not registered.
+    snapshot: Option<Arc<ServiceSnapshot>>,
 }
 
 /// Changes that were not handled yet.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
+    /// Whether any snapshot was applied.
     pub(super) any: bool,
-    /// Clusters were added or removed, also in the route.
+    /// Whether clusters were added to or removed from the snapshot or its route.
     pub(super) clusters: bool,
     /// The clusters whose policy has changed.
     pub(super) replaced: BTreeSet<String>,
@@ -76,8 +86,7 @@ pub(super) struct ServiceState {
     /// The latest snapshot. `None` if the service does not exist.
     pub(super) snapshot: Option<Arc<ServiceSnapshot>>,
     pub(super) changes: Changes,
-    /// A snapshot without callable endpoints, which is not applied yet, and its time.
-    pending_outage: Option<(Duration, Option<Arc<ServiceSnapshot>>)>,
+    pending_outage: Option<PendingOutage>,
     /// Clusters that the client may still call because of an older route.
     pub(super) retained: BTreeMap<String, RetainedCluster>,
     /// The newest route that may be sent: the client has its clusters.
@@ -88,12 +97,14 @@ pub(super) struct ServiceState {
     pub(super) has_route: bool,
     /// Whether the client calls this service, so that its acks count.
     pub(super) is_called: bool,
+    /// The highest revision that was reported as acknowledged by this client.
     pub(super) confirmed: u64,
 }
 
 impl ServiceState {
     /// Updates the service. `snapshot` is `None` if the service is not registered.
     pub(super) fn update(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
+        // Without weights there is no route to send, so the service is treated as not registered.
         let snapshot = snapshot.filter(|snapshot| !snapshot.routing.weights.is_empty());
         self.is_known = true;
 
@@ -102,16 +113,21 @@ impl ServiceState {
                 .as_ref()
                 .is_some_and(|snapshot| snapshot.is_callable)
         };
-        let is_final = self.has_reused_address(snapshot.as_deref())
+        let must_apply_now = self.has_reused_address(snapshot.as_deref())
             || self.forbids_a_group(snapshot.as_deref())
             || self.changes_rules(snapshot.as_deref());
 
-        if is_callable(&snapshot) || !is_callable(&self.snapshot) || is_final {
+        // Only the loss of the last callable endpoint is delayed, because the registry may be wrong
+        // about it. It is not delayed if the old endpoints must no longer be called.
+        if is_callable(&snapshot) || !is_callable(&self.snapshot) || must_apply_now {
             self.pending_outage = None;
             self.apply(now, snapshot);
         } else {
-            let since = self.pending_outage.take().map_or(now, |(since, _)| since);
-            self.pending_outage = Some((since, snapshot));
+            let since = self
+                .pending_outage
+                .take()
+                .map_or(now, |outage| outage.since);
+            self.pending_outage = Some(PendingOutage { since, snapshot });
         }
     }
 
@@ -147,12 +163,15 @@ impl ServiceState {
     pub(super) fn expire(&mut self, now: Duration) -> bool {
         let mut has_changed = false;
         for retained in self.retained.values_mut() {
-            has_changed |= retained.sent_by.take_if(|until| now >= *until).is_some();
+            has_changed |= retained
+                .drains_until
+                .take_if(|until| now >= *until)
+                .is_some();
         }
 
-        let is_over = |outage: &mut (Duration, _)| now >= outage.0 + OUTAGE_DELAY;
-        if let Some((_, snapshot)) = self.pending_outage.take_if(is_over) {
-            self.apply(now, snapshot);
+        let is_over = |outage: &mut PendingOutage| now >= outage.since + OUTAGE_DELAY;
+        if let Some(outage) = self.pending_outage.take_if(is_over) {
+            self.apply(now, outage.snapshot);
             has_changed = true;
         }
         has_changed
@@ -163,12 +182,12 @@ impl ServiceState {
         let pending_outage = self
             .pending_outage
             .iter()
-            .map(|(since, _)| *since + OUTAGE_DELAY);
-        let sent_by = self
+            .map(|outage| outage.since + OUTAGE_DELAY);
+        let drains = self
             .retained
             .values()
-            .filter_map(|retained| retained.sent_by);
-        pending_outage.chain(sent_by).min()
+            .filter_map(|retained| retained.drains_until);
+        pending_outage.chain(drains).min()
     }
 
     /// This stream's part of the memory of its retained clusters. Streams that keep the same
@@ -205,10 +224,11 @@ impl ServiceState {
             .or_insert(RetainedCluster {
                 resource: None,
                 policy: ClusterPolicy::default(),
-                sent_by: None,
+                drains_until: None,
             });
     }
 
+    /// Makes `snapshot` the current one, and records what must be sent because of that.
     fn apply(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
         let has_reused_address = self.has_reused_address(snapshot.as_deref());
         let replaced: Vec<String> = snapshot
@@ -219,18 +239,8 @@ impl ServiceState {
             .collect();
 
         let before = std::mem::replace(&mut self.snapshot, snapshot);
-        let clusters = |snapshot: &Option<Arc<ServiceSnapshot>>| {
-            let clusters = snapshot
-                .iter()
-                .flat_map(|snapshot| snapshot.clusters.keys().cloned());
-            let routed = snapshot
-                .as_ref()
-                .map(|snapshot| snapshot.routing.clusters().clone());
-            (clusters.collect::<Vec<String>>(), routed)
-        };
-
         self.changes.any = true;
-        self.changes.clusters |= clusters(&before) != clusters(&self.snapshot);
+        self.changes.clusters |= !have_same_clusters(before.as_deref(), self.snapshot.as_deref());
 
         self.retain_clusters(now, before.as_deref());
         let replaced = replaced
@@ -238,8 +248,9 @@ impl ServiceState {
             .filter(|name| !self.retained.contains_key(name));
         self.changes.replaced.extend(replaced);
 
-        // A client with `ignore_resource_deletion` would call the instances of a removed service
-        // for ever, also revoked ones.
+        // Retained clusters lose their endpoints in two cases. A reused address would lead calls to
+        // another process. And a client with `ignore_resource_deletion` would call the instances of
+        // a removed service for ever, even revoked ones.
         if has_reused_address || self.snapshot.is_none() {
             for (name, retained) in &mut self.retained {
                 if let Some(resource) = &mut retained.resource {
@@ -253,7 +264,8 @@ impl ServiceState {
 
     /// Retains the callable clusters of the previous snapshot that the current one does not use.
     fn retain_clusters(&mut self, now: Duration, previous: Option<&ServiceSnapshot>) {
-        // Without callable endpoints, the newest route has empty clusters.
+        // If no instance can be called, the newest route names empty clusters. They count as in use
+        // too, so that the client gets their empty endpoints and not the retained ones.
         let snapshot = self.snapshot.as_ref();
         let is_in_use = |name: &String| {
             let is_callable = |snapshot: &ServiceSnapshot| {
@@ -274,7 +286,7 @@ impl ServiceState {
                 let retained = RetainedCluster {
                     resource: Some(Arc::clone(&endpoints.resource)),
                     policy: endpoints.policy,
-                    sent_by: Some(now + DRAIN_TIME),
+                    drains_until: Some(now + DRAIN_TIME),
                 };
                 self.retained.insert(name.clone(), retained);
             }
@@ -313,7 +325,8 @@ impl ServiceState {
             Some(sent) if routes.was_sent(service.as_str()) => {
                 (sent.routing.announcing(&newest.routing)?, sent.revision)
             }
-            // The client may have a route from another stream. Only its clusters are known here.
+            // The client may have a route from another stream. That route is inferred from the
+            // clusters that the client subscribes to. Its revision is unknown, and is given as 0.
             _ => {
                 let prefix = format!("{service}/");
                 let names = endpoints.names.range::<String, _>(&prefix..);
@@ -380,6 +393,7 @@ impl ServiceState {
             return 0;
         };
 
+        // The client is only as far as the oldest endpoints that it has of a cluster in its route.
         let mut revision = acked.revision;
         for name in acked.routing.clusters() {
             if let Some(newest) = snapshot.clusters.get(name) {
@@ -394,12 +408,14 @@ impl ServiceState {
             revision = revision.min(sent.revision);
         }
 
-        let others = snapshot.clusters.iter().filter(|(name, _)| {
+        // Earlier calls may still use a cluster outside the route while the client subscribes to
+        // it. So its endpoints count too, unless it is retained and its drain time is over.
+        let unrouted = snapshot.clusters.iter().filter(|(name, _)| {
             let retained = self.retained.get(*name);
-            let is_given_up = retained.is_some_and(|retained| retained.sent_by.is_none());
-            clusters.names.contains(*name) && !acked.routes_to(name) && !is_given_up
+            let is_drained = retained.is_some_and(|retained| retained.drains_until.is_none());
+            clusters.names.contains(*name) && !acked.routes_to(name) && !is_drained
         });
-        for (name, newest) in others {
+        for (name, newest) in unrouted {
             endpoints.confirm(name, newest.resource.version, snapshot.revision);
             if let Some(sent) = endpoints.accepted.get(name) {
                 revision = revision.min(sent.revision);
@@ -411,10 +427,22 @@ impl ServiceState {
         let pending_outage = self
             .pending_outage
             .as_ref()
-            .and_then(|(_, pending)| pending.as_ref());
+            .and_then(|outage| outage.snapshot.as_ref());
         match pending_outage {
             Some(pending_outage) if revision == snapshot.revision => pending_outage.revision,
             _ => revision,
         }
+    }
+}
+
+/// Whether two snapshots have the same cluster names, both in their endpoints and in their routes.
+fn have_same_clusters(before: Option<&ServiceSnapshot>, after: Option<&ServiceSnapshot>) -> bool {
+    match (before, after) {
+        (Some(before), Some(after)) => {
+            before.clusters.keys().eq(after.clusters.keys())
+                && before.routing.clusters() == after.routing.clusters()
+        }
+        (None, None) => true,
+        (Some(_), None) | (None, Some(_)) => false,
     }
 }

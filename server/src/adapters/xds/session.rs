@@ -64,11 +64,12 @@ pub(super) struct Session {
     permit: Permit,
     /// Services with host names, to be updated after each round of lookups.
     with_host_names: BTreeSet<ServiceName>,
+    /// Yields a value after each round of host name lookups.
     lookups: WatchStream<u64>,
-    /// The last value of [`SharedState::failing`] if the client is an Envoy, and its changes.
+    /// The last value of [`SharedState::failing`]. It stays empty unless the client is an Envoy.
     failing: Arc<BTreeSet<ServiceName>>,
     failing_changes: WatchStream<Arc<BTreeSet<ServiceName>>>,
-    /// Changes of the list of services. Set for clients that want all.
+    /// Changes of the list of services. `None` unless the client wants all services.
     service_list: Option<WatchStream<u64>>,
     connection: Option<ConnectionId>,
     timer: Pin<Box<Sleep>>,
@@ -84,14 +85,26 @@ pub(super) struct Session {
 struct Watched {
     subscription: Subscription,
     followed: Arc<Mutex<FollowedService>>,
-    /// When its snapshot changes without a new view.
+    /// When the snapshot of the service must be built again, even without a new view.
     expires: Option<Duration>,
+}
+
+/// Why [`Session::handle_requests`] has stopped reading.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Requests {
+    /// No request is waiting. The next one wakes the task.
+    Exhausted,
+    /// The limit of one poll was reached, so more requests may be waiting.
+    LimitReached,
+    /// The client has closed the stream.
+    Closed,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
         if let Some(connection) = self.connection {
-            // The client keeps its last routes and reconnects.
+            // The stream counts as broken, not as closed, because an xDS client keeps using its
+            // last routes while it reconnects.
             let now = self.shared.started.elapsed();
             self.shared
                 .callers
@@ -130,8 +143,8 @@ impl Session {
         }
     }
 
-    /// The responses of the session. A task keeps it up to date while its client reads nothing.
-    /// Otherwise each such stream would keep another old snapshot in memory.
+    /// The responses of the session. A separate task keeps the session up to date while the client
+    /// reads nothing. Otherwise each such stream would keep another old snapshot in memory.
     pub(super) fn responses(
         self,
     ) -> impl futures_util::Stream<Item = Result<DiscoveryResponse, Status>> {
@@ -149,6 +162,7 @@ impl Session {
         }));
 
         stream::poll_fn(move |context| {
+            // This moves the handle into the closure, so the task runs until the stream is dropped.
             let _keep = &refresh;
             let mut session = session.lock();
             session.waker.clone_from(context.waker());
@@ -177,11 +191,11 @@ impl Session {
         self.shared.snapshots.evict_unused();
     }
 
-    /// Handles requests. Returns whether there may be more, or `None` if the client disconnected.
-    fn handle_requests(&mut self, context: &mut Context<'_>) -> Result<Option<bool>, XdsError> {
+    /// Handles the waiting requests, but at most [`REQUESTS_PER_POLL`].
+    fn handle_requests(&mut self, context: &mut Context<'_>) -> Result<Requests, XdsError> {
         for _ in 0..REQUESTS_PER_POLL {
             let request = match Pin::new(&mut self.requests).poll_next(context) {
-                Poll::Pending => return Ok(Some(false)),
+                Poll::Pending => return Ok(Requests::Exhausted),
                 Poll::Ready(Some(Ok(request))) => request,
                 Poll::Ready(Some(Err(status))) => {
                     return Err(XdsError::Request(
@@ -189,7 +203,7 @@ impl Session {
                         status.message().to_owned(),
                     ));
                 }
-                Poll::Ready(None) => return Ok(None),
+                Poll::Ready(None) => return Ok(Requests::Closed),
             };
 
             self.stream
@@ -198,16 +212,19 @@ impl Session {
             self.connect();
             self.run_actions();
         }
-        Ok(Some(true))
+        Ok(Requests::LimitReached)
     }
 
+    /// Charges the stream's subscriptions to the client's quota. Fails if they exceed it.
     fn count_subscriptions(&mut self) -> Result<(), XdsError> {
         Ok(self.permit.resize(self.stream.subscriptions())?)
     }
 
+    /// Adds the client to the connected callers after its first request, and starts to watch the
+    /// list of services once the client wants all of them.
     fn connect(&mut self) {
         if let (None, Some(client)) = (self.connection, self.stream.client()) {
-            // Several processes can have the same node id.
+            // Several processes can have the same node id, so a random suffix keeps them apart.
             let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
 
             self.client
@@ -261,8 +278,8 @@ impl Session {
                 }
                 Action::Nack(service, reason) => {
                     let client = self.stream.client().map(|client| client.name.as_str());
-                    // This is no warning, because clients could fill the log. `trimtab status`
-                    // shows the rejection.
+                    // This is logged at debug level, because clients could otherwise fill the log.
+                    // `trimtab status` shows the rejection.
                     debug!(%service, client, reason, "an xDS client rejected a response");
                     callers.refuse(connection, &service, reason);
                 }
@@ -308,7 +325,8 @@ impl Session {
             self.stream.set_registered(served)?;
             self.count_subscriptions()?;
             self.run_actions();
-            // The list may have changed again.
+            // The poll was ready, so it has not registered the waker. The task must poll again to
+            // learn of the next change of the list.
             context.waker().wake_by_ref();
         }
         Ok(())
@@ -367,6 +385,7 @@ impl Session {
                 self.stream.update_service(now, &service, snapshot);
                 has_names
             }
+            // The snapshot waits for host names, so the service is read again after their lookup.
             CacheLookup::Pending => true,
         };
         if has_names {
@@ -379,13 +398,16 @@ impl Session {
     /// Marks the services whose snapshots have expired as changed, which wakes the task. Returns
     /// the time of the next expiry.
     fn expire_snapshots(&mut self, now: Duration) -> Option<Duration> {
-        let expiries = self.services.values_mut().filter_map(|watched| {
+        for watched in self.services.values_mut() {
             if watched.expires.take_if(|at| *at <= now).is_some() {
                 watched.subscription.notify();
             }
-            watched.expires
-        });
-        expiries.min()
+        }
+
+        self.services
+            .values()
+            .filter_map(|watched| watched.expires)
+            .min()
     }
 
     fn poll_response(
@@ -397,9 +419,10 @@ impl Session {
         }
 
         self.notifier.set_waker(context);
-        let Some(has_more_requests) = self.handle_requests(context)? else {
+        let requests = self.handle_requests(context)?;
+        if requests == Requests::Closed {
             return Ok(Poll::Ready(None));
-        };
+        }
         self.read_changes(context)?;
 
         loop {
@@ -410,6 +433,8 @@ impl Session {
                 return Ok(Poll::Ready(Some(response)));
             }
 
+            // There is nothing to send now, so the timer is set to the next deadline. If that has
+            // passed already, the loop runs again.
             let expiry = self.expire_snapshots(now);
             let Some(due) = self.stream.due(now).into_iter().chain(expiry).min() else {
                 break;
@@ -420,7 +445,8 @@ impl Session {
             }
         }
 
-        if has_more_requests {
+        // Requests that are already waiting cause no wake-up, so the task wakes itself.
+        if requests == Requests::LimitReached {
             context.waker().wake_by_ref();
         }
         Ok(Poll::Pending)

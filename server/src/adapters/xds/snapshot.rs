@@ -25,8 +25,8 @@ const FALLBACK_ENDPOINTS_MAX: usize = 100_000;
 /// The precision of shares when the instances of a group are in several clusters.
 const SHARE_PRECISION: u64 = 1_000_000;
 
-/// Maximum size of a group whose instances have localities of their own for gRPC clients. These
-/// report every locality each second, also without calls.
+/// Maximum size of a group whose instances have localities of their own for gRPC clients. The
+/// size is limited because these clients report every locality each second, even without calls.
 const NAMED_INSTANCES_MAX: usize = 250;
 
 /// The properties of a client that its snapshots depend on.
@@ -44,7 +44,7 @@ pub struct Audience {
 pub struct Preferences<'a> {
     /// The zone of the client, if it is preferred.
     pub zone: Option<&'a str>,
-    /// The step of each instance that starts slowly.
+    /// The current slow-start step of each instance that does not get its full share yet.
     pub steps: BTreeMap<InstanceId, u32>,
     /// Whether the service has an alarm about failed calls.
     pub has_alarm: bool,
@@ -54,12 +54,12 @@ pub struct Preferences<'a> {
 #[derive(Debug, Eq, PartialEq)]
 pub struct ServiceSnapshot {
     pub service: ServiceName,
-    /// The revision of its view.
+    /// The revision of the view from which the snapshot was built.
     pub revision: u64,
     pub routing: Arc<Routing>,
-    /// The rules of its route, also those that do not apply now.
+    /// All rules of the service's route, including the rules that do not apply now.
     pub rules: Rules,
-    /// Endpoints of clusters that have any or get calls.
+    /// The endpoints of each cluster that has instances or gets calls, by the name of the cluster.
     pub clusters: BTreeMap<String, Endpoints>,
     /// Whether any instance can be called.
     pub is_callable: bool,
@@ -75,7 +75,7 @@ pub struct ServiceSnapshot {
 #[derive(Debug, Eq, PartialEq)]
 pub struct Endpoints {
     pub resource: Arc<Resource>,
-    /// Whether the cluster has own instances to call.
+    /// Whether the cluster has instances to call in its own group. Fallbacks do not count.
     pub is_callable: bool,
     pub policy: ClusterPolicy,
 }
@@ -83,14 +83,15 @@ pub struct Endpoints {
 /// The instances of a group that have the same transport.
 struct GroupPart<'a> {
     group: &'a CoveredGroup<'a>,
-    /// Whether it gets calls by the weights.
+    /// Whether these instances get calls by the weights of the route.
     is_weighted: bool,
     /// The instances that can be called.
     members: Vec<Member<'a>>,
 }
 
 impl Audience {
-    /// Only Envoy converts between the versions of HTTP.
+    /// How this audience connects to an instance. The protocol matters only to Envoy, because other
+    /// clients do not convert between the versions of HTTP.
     fn transport(self, instance: &Instance) -> Transport<'_> {
         let identity = if self.has_certificate {
             instance.tls_identity()
@@ -140,67 +141,8 @@ impl ServiceSnapshot {
     ) -> ServiceSnapshot {
         let route = view.effective_route();
         let coverage = Coverage::among(view, |instance| find(instance.address()).is_some());
-        let is_callable = coverage.level != Level::Nothing;
-
-        let mut groups: BTreeMap<&GroupName, BTreeMap<Transport<'_>, Vec<Member<'_>>>> =
-            BTreeMap::new();
-        let mut zones: BTreeMap<&GroupName, BTreeSet<&str>> = BTreeMap::new();
-        for instance in view.instances.iter() {
-            let zone = instance.zone().as_str();
-            zones.entry(instance.group()).or_default().insert(zone);
-            let transports = groups.entry(instance.group()).or_default();
-            transports.entry(audience.transport(instance)).or_default();
-        }
-
-        // With one cluster for each group, the weights are those of the groups.
-        let whole = if groups.values().any(|transports| transports.len() > 1) {
-            SHARE_PRECISION
-        } else {
-            1
-        };
-
-        let mut shares = Shares::new();
-        let mut by_transport: BTreeMap<Transport<'_>, Vec<GroupPart<'_>>> = BTreeMap::new();
-        for group in &coverage.groups {
-            // Without callable instances, use the weights of the route.
-            let weight = if is_callable {
-                group.weight
-            } else {
-                route.weights.get(group.name)
-            };
-
-            let mut parts = groups.remove(group.name).unwrap_or_default();
-            if parts.is_empty() && (weight > 0 || route.rules.names(group.name)) {
-                parts.insert(Transport::default(), Vec::new());
-            }
-
-            let is_named = audience.reports_instances(view, group);
-            for instance in &group.members {
-                let part = parts.entry(audience.transport(instance)).or_default();
-                let step = preferences.steps.get(instance.id()).copied();
-                if let Some(mut member) = member(group, instance, is_named, step, &find) {
-                    member.has_host_name = audience.is_envoy;
-                    part.push(member);
-                }
-            }
-
-            let total: u64 = parts.values().map(|members| capacity(members)).sum();
-            for (transport, members) in parts {
-                let share = match total {
-                    0 => whole,
-                    total => (whole * capacity(&members)).div_ceil(total),
-                };
-                shares
-                    .entry(group.name)
-                    .or_default()
-                    .push((transport, share));
-                by_transport.entry(transport).or_default().push(GroupPart {
-                    group,
-                    is_weighted: weight > 0 && share > 0,
-                    members,
-                });
-            }
-        }
+        let (shares, by_transport) =
+            split_by_transport(view, &coverage, audience, preferences, &find);
 
         let details = if audience.is_envoy {
             Details::new(view, preferences.has_alarm)
@@ -209,6 +151,7 @@ impl ServiceSnapshot {
         };
         let routing = Routing::new(view, &coverage, &shares, audience.has_group_names, details);
 
+        let zones = zones_by_group(view);
         let weighting = audience.weighting(route.policy.balancing);
         let mut clusters = BTreeMap::new();
         for (transport, parts) in by_transport {
@@ -218,16 +161,13 @@ impl ServiceSnapshot {
                     |chosen| names::cluster(&view.service, part.group.name, transport, chosen);
                 let instances = part.members.len();
                 let policy = ClusterPolicy::new(&route.policy, instances);
-                let mut add = |name: String, tiers: &[Vec<Member<'_>>]| {
-                    let resource = Arc::new(resources::endpoints(&name, tiers, weighting));
-                    clusters.insert(
-                        name,
-                        Endpoints {
-                            resource,
-                            is_callable: instances > 0,
-                            policy,
-                        },
-                    );
+                let mut add_cluster = |name: String, tiers: &[Vec<Member<'_>>]| {
+                    let endpoints = Endpoints {
+                        resource: Arc::new(resources::endpoints(&name, tiers, weighting)),
+                        is_callable: instances > 0,
+                        policy,
+                    };
+                    clusters.insert(name, endpoints);
                 };
 
                 let mut tiers = match preferences.zone.zip(zones.get(part.group.name)) {
@@ -235,16 +175,19 @@ impl ServiceSnapshot {
                     None => vec![part.members],
                 };
 
-                // An Envoy may have this cluster from an earlier route.
+                // The cluster for calls that name the group has no fallbacks. An Envoy gets it even
+                // if the current route does not use it, because an earlier route may still do so.
                 let by_name = name(Chosen::ByName);
                 if audience.is_envoy || routing.clusters().contains(&by_name) {
-                    add(by_name, &tiers);
+                    add_cluster(by_name, &tiers);
                 }
+
+                // The cluster for calls by weight has instances of other groups as its last tiers.
                 if part.is_weighted {
                     let count = policy.fallbacks_max(instances);
                     tiers.extend(first_of_others(&fallbacks, part.group.name, count));
                 }
-                add(name(Chosen::ByWeight), &tiers);
+                add_cluster(name(Chosen::ByWeight), &tiers);
             }
         }
 
@@ -261,7 +204,7 @@ impl ServiceSnapshot {
             routing: Arc::new(routing),
             rules: route.rules.clone(),
             clusters,
-            is_callable,
+            is_callable: coverage.level != Level::Nothing,
             address_reuse: view.address_reuse.0,
         }
     }
@@ -272,7 +215,90 @@ impl ServiceSnapshot {
     }
 }
 
-/// `None` if the address is not resolved.
+/// Splits each group into one part for each transport of its instances. Returns each part's share
+/// of its group's calls, and the parts.
+fn split_by_transport<'a>(
+    view: &'a ServiceView,
+    coverage: &'a Coverage<'a>,
+    audience: Audience,
+    preferences: &Preferences<'_>,
+    find: impl Fn(&Address) -> Option<SocketAddr>,
+) -> (Shares<'a>, BTreeMap<Transport<'a>, Vec<GroupPart<'a>>>) {
+    let route = view.effective_route();
+
+    // Each transport of a group gets a part, even if none of its instances can be called now.
+    let mut groups: BTreeMap<&GroupName, BTreeMap<Transport<'_>, Vec<Member<'_>>>> =
+        BTreeMap::new();
+    for instance in view.instances.iter() {
+        let transports = groups.entry(instance.group()).or_default();
+        transports.entry(audience.transport(instance)).or_default();
+    }
+
+    // The weight of a cluster is the weight of its group times its share. If no group is split,
+    // each share is 1, so that the clusters have exactly the weights of their groups.
+    let whole_share = if groups.values().any(|transports| transports.len() > 1) {
+        SHARE_PRECISION
+    } else {
+        1
+    };
+
+    let mut shares = Shares::new();
+    let mut by_transport: BTreeMap<Transport<'_>, Vec<GroupPart<'_>>> = BTreeMap::new();
+    for group in &coverage.groups {
+        // If no instance can be called, the clusters keep the weights of the route, so that the
+        // service still has a route.
+        let weight = match coverage.level {
+            Level::Nothing => route.weights.get(group.name),
+            _ => group.weight,
+        };
+
+        // A group that the route uses needs a cluster, even if it has no instances.
+        let mut parts = groups.remove(group.name).unwrap_or_default();
+        if parts.is_empty() && (weight > 0 || route.rules.names(group.name)) {
+            parts.insert(Transport::default(), Vec::new());
+        }
+
+        let is_named = audience.reports_instances(view, group);
+        for instance in &group.members {
+            let part = parts.entry(audience.transport(instance)).or_default();
+            let step = preferences.steps.get(instance.id()).copied();
+            if let Some(mut member) = member(group, instance, is_named, step, &find) {
+                member.has_host_name = audience.is_envoy;
+                part.push(member);
+            }
+        }
+
+        let group_capacity: u64 = parts.values().map(|members| capacity(members)).sum();
+        for (transport, members) in parts {
+            let share = match group_capacity {
+                0 => whole_share,
+                _ => (whole_share * capacity(&members)).div_ceil(group_capacity),
+            };
+            shares
+                .entry(group.name)
+                .or_default()
+                .push((transport, share));
+            by_transport.entry(transport).or_default().push(GroupPart {
+                group,
+                is_weighted: weight > 0 && share > 0,
+                members,
+            });
+        }
+    }
+    (shares, by_transport)
+}
+
+/// The zones in which each group has instances, whether or not they can be called.
+fn zones_by_group(view: &ServiceView) -> BTreeMap<&GroupName, BTreeSet<&str>> {
+    let mut zones: BTreeMap<&GroupName, BTreeSet<&str>> = BTreeMap::new();
+    for instance in view.instances.iter() {
+        let zone = instance.zone().as_str();
+        zones.entry(instance.group()).or_default().insert(zone);
+    }
+    zones
+}
+
+/// An instance as a member of a cluster. `None` if its address is not resolved.
 fn member<'a>(
     group: &CoveredGroup<'a>,
     instance: &'a Instance,
@@ -330,7 +356,7 @@ fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Membe
     weighted.chain(others).collect()
 }
 
-/// The first `count` members of these tiers that are not of this group.
+/// The first `count` members of `tiers` that do not belong to `group`, in the same tiers.
 fn first_of_others<'a>(
     tiers: &[Vec<Member<'a>>],
     group: &GroupName,

@@ -46,7 +46,7 @@ struct CachedSnapshot {
     snapshot: Weak<ServiceSnapshot>,
     /// The round of lookups for the service. `None` without host names.
     round: Option<u64>,
-    /// When the next step of a slow start replaces it.
+    /// When the next step of a slow start replaces the snapshot.
     expires: Option<Duration>,
     has_alarm: bool,
 }
@@ -56,9 +56,9 @@ pub(super) enum CacheLookup {
     Ready {
         /// `None` if the service is not registered.
         snapshot: Option<Arc<ServiceSnapshot>>,
-        /// Whether it has host names, whose addresses may change.
+        /// Whether the snapshot has host names, whose addresses may change.
         has_names: bool,
-        /// When to look it up again, also without a new view.
+        /// When to look the snapshot up again, even without a new view.
         expires: Option<Duration>,
     },
     /// Host names are being resolved.
@@ -113,7 +113,8 @@ impl SnapshotCache {
             (zone, followed.slow_start.next_step(view, now))
         };
 
-        // The lock makes other streams wait instead of building the same snapshot.
+        // The entry stays locked until the function returns, so other streams wait instead of
+        // building the same snapshot.
         let key = (view.service.clone(), audience, zone.map(str::to_owned));
         let mut known = self.known.entry(key).or_default();
         let round = self.hosts.round(&view.service);
@@ -182,8 +183,8 @@ impl SnapshotCache {
 }
 
 impl FollowedService {
-    /// The zone that a client prefers. A client chooses its zone, so all zones without instances
-    /// count as one.
+    /// The zone that a client prefers. All zones without instances count as one. Otherwise clients
+    /// could have any number of snapshots built, because each client names its own zone.
     fn preferred_zone<'a>(&mut self, view: &ServiceView, client_zone: &'a str) -> Option<&'a str> {
         if client_zone.is_empty() || !view.effective_route().policy.prefer_zone {
             return None;

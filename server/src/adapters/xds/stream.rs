@@ -58,12 +58,13 @@ pub struct Stream {
     client: Option<ClientInfo>,
     subscriptions: [TypeSubscription; Type::ALL.len()],
     services: BTreeMap<ServiceName, ServiceState>,
+    /// The services for the route of an edge that names no services itself.
     registered: BTreeSet<ServiceName>,
     actions: Vec<Action>,
-    /// Whether services were updated since the last [`Stream::advance`]. It visits all services, so
-    /// it runs once for many updates.
+    /// Whether services were updated since the last [`Stream::advance`]. That function visits all
+    /// services, so it is put off and runs once for many updates.
     has_updates: bool,
-    /// Until when a client that has a view gets no responses.
+    /// Until when the registry counts as new. A client that has a view gets no responses before.
     new_until: Duration,
 }
 
@@ -106,6 +107,7 @@ impl Stream {
 
         match ack {
             Some(ack) => self.handle_ack(kind, ack),
+            // The request has changed nothing, so there is no need to visit all services.
             None if !has_new_names => return Ok(()),
             None => {}
         }
@@ -119,8 +121,8 @@ impl Stream {
 
     /// Whether the client wants all services.
     pub fn wants_registered(&self) -> bool {
-        let names_none = |client: &ClientInfo| client.edge.services.is_empty();
-        self.client.as_ref().is_some_and(names_none) && self.wants_edge()
+        let names_no_services = |client: &ClientInfo| client.edge.services.is_empty();
+        self.client.as_ref().is_some_and(names_no_services) && self.wants_edge()
     }
 
     /// Drops the routes to services of other namespaces. Call [`Stream::set_registered`] next.
@@ -145,7 +147,7 @@ impl Stream {
         // and the client would keep its last routes for ever.
         let room = SERVICES_MAX.saturating_sub(self.registered.len());
         let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
-        // The warning is logged only when the last room is taken, so that it does not repeat.
+        // The warning is logged only by the update that reaches the limit, so it does not repeat.
         if new.len() > room && room > 0 && self.wants_edge() {
             let services = services.len();
             let client = self.client.as_ref().map(|client| &client.name);
@@ -175,8 +177,9 @@ impl Stream {
         }
     }
 
-    /// Number of the services and names that it follows. A long name counts more than once. So do
-    /// old endpoints that only this stream keeps in memory.
+    /// The number of subscriptions for which this stream counts in the client's quota: one for each
+    /// service and each resource name. Long names and the endpoints of retained clusters count
+    /// extra, by the memory that they take.
     pub fn subscriptions(&self) -> usize {
         let names: usize = self
             .subscriptions
@@ -200,16 +203,16 @@ impl Stream {
         if self.keeps_previous_view(now) {
             return Some(self.new_until);
         }
-        let services = self.services.values().filter_map(ServiceState::next_expiry);
-        let answers = self
+        let expiries = self.services.values().filter_map(ServiceState::next_expiry);
+        let ack_deadlines = self
             .subscriptions
             .iter()
             .filter_map(TypeSubscription::ack_deadline);
         let delays = Type::ALL
             .into_iter()
             .filter_map(|kind| self.delayed_until(kind));
-        services
-            .chain(answers)
+        expiries
+            .chain(ack_deadlines)
             .chain(delays)
             .filter(|at| *at > now)
             .min()
@@ -232,6 +235,8 @@ impl Stream {
             self.advance();
         }
 
+        // Responses wait until each watched service was read once. Otherwise the client would be
+        // told that a service does not exist, only because its view has not arrived yet.
         if self.services.values().any(|state| !state.is_known) {
             return None;
         }
@@ -272,8 +277,10 @@ impl Stream {
         }
     }
 
-    /// Watches the services that the client needs, and stops watching others.
-    fn update_services(&mut self) -> Result<(), XdsError> {
+    /// The services that the client needs, each with whether the client calls it. A client calls a
+    /// service if it subscribes to a listener or route that leads there. Clusters and endpoints
+    /// alone cause no calls.
+    fn wanted_services(&self) -> BTreeMap<ServiceName, bool> {
         let mut wanted: BTreeMap<ServiceName, bool> = BTreeMap::new();
         for kind in [Type::Cluster, Type::Endpoints] {
             let services = self.subscription(kind).services.iter();
@@ -297,6 +304,12 @@ impl Stream {
             wanted.extend(services.map(|service| (service.clone(), true)));
         }
 
+        wanted
+    }
+
+    /// Watches the services that the client needs, and stops watching others.
+    fn update_services(&mut self) -> Result<(), XdsError> {
+        let wanted = self.wanted_services();
         if wanted.len() > SERVICES_MAX {
             return Err(XdsError::TooMany {
                 what: "services",
@@ -356,19 +369,22 @@ impl Stream {
             }
         }
 
-        let mut refused = BTreeSet::new();
+        let mut refused_services = BTreeSet::new();
         for name in &ack.refused {
             match kind {
-                Type::Cluster | Type::Endpoints => refused.extend(names::named_by(kind, name)),
-                Type::Listener | Type::Route => refused.extend(self.routed_by(name)),
+                Type::Cluster | Type::Endpoints => {
+                    refused_services.extend(names::named_by(kind, name))
+                }
+                Type::Listener | Type::Route => refused_services.extend(self.routed_by(name)),
             }
         }
 
-        for service in refused {
+        for service in refused_services {
             if kind == Type::Route
                 && let Some(state) = self.services.get_mut(&service)
             {
-                // The client keeps its route. An announcement must not repeat the rejected one.
+                // The client keeps the route that it acknowledged last. Announcements are built on
+                // `last_sent`, so without this reset they would repeat the rejected route.
                 state.last_sent = state.acked.clone();
             }
             self.actions.push(Action::Nack(service, ack.reason.clone()));
@@ -393,23 +409,12 @@ impl Stream {
             let changes = std::mem::take(&mut state.changes);
             endpoints.is_due |= changes.any;
             clusters.is_due |= changes.clusters || !changes.replaced.is_empty();
-            // A revision is confirmed with the endpoints. They must follow the new cluster.
+            // A revision is confirmed by the ack of the endpoints. So the endpoints of a changed
+            // cluster are sent again, and their ack shows that the new cluster is in use.
             for name in &changes.replaced {
                 endpoints.resend(name);
             }
             listeners.is_due |= changes.clusters;
-
-            let is_accepted = |snapshot: &ServiceSnapshot| {
-                snapshot.routing.clusters().iter().all(|name| {
-                    let is_empty = !snapshot
-                        .clusters
-                        .get(name)
-                        .is_some_and(|cluster| cluster.is_callable);
-                    let has_endpoints = endpoints.has_endpoints(name);
-                    clusters.has_endpoints(name).is_some()
-                        && has_endpoints.is_some_and(|has_endpoints| has_endpoints || is_empty)
-                })
-            };
 
             let announcement = if announces {
                 state.announcement(routes, endpoints)
@@ -417,9 +422,14 @@ impl Stream {
                 None
             };
             let newest = state.snapshot.as_deref();
-            let has_clusters = || newest.is_none_or(is_accepted);
+            let has_clusters =
+                || newest.is_none_or(|newest| has_accepted_clusters(newest, clusters, endpoints));
             let route = match announcement {
-                Some(route) if !(state.uses(&route) && has_clusters()) => Some(route),
+                // The announcement stays until the client uses it and has the new clusters.
+                Some(announcement) if !state.uses(&announcement) || !has_clusters() => {
+                    Some(announcement)
+                }
+                // A client that gets all clusters keeps its route until it has the new clusters.
                 None if clusters.is_wildcard && !has_clusters() => state.sendable.clone(),
                 _ => newest.map(Route::from_snapshot),
             };
@@ -446,30 +456,33 @@ impl Stream {
         }
         let requested_at = subscription.requested_at?;
 
+        // A client from another stream may use clusters that this stream does not know. Only its
+        // endpoint subscriptions name them, so responses that depend on them wait for those.
         let needs_names = match kind {
             Type::Cluster => subscription.is_wildcard,
             Type::Route => self.needs_announcement(),
             Type::Endpoints | Type::Listener => false,
         };
-
-        match kind {
-            _ if needs_names && subscription.is_resumed => {
-                let is_named = self.subscription(Type::Endpoints).requested_at.is_some();
-                (!is_named).then(|| requested_at + NAMES_WITHIN)
-            }
-            Type::Route
-                if subscription.names.contains(EDGE_ROUTE)
-                    && !subscription.was_sent(EDGE_ROUTE) =>
-            {
-                let is_waiting = self
-                    .edge()
-                    .iter()
-                    .filter_map(|service| self.services.get(service))
-                    .any(|state| state.snapshot.is_some() && state.sendable.is_none());
-                is_waiting.then(|| requested_at + CLUSTERS_WITHIN)
-            }
-            _ => None,
+        if needs_names && subscription.is_resumed {
+            let has_names = self.subscription(Type::Endpoints).requested_at.is_some();
+            return (!has_names).then(|| requested_at + NAMES_WITHIN);
         }
+
+        // The first route of an edge waits until the route of each service may be sent. Otherwise
+        // the edge would start with a route that lacks some services.
+        let is_first_edge_route = kind == Type::Route
+            && subscription.names.contains(EDGE_ROUTE)
+            && !subscription.was_sent(EDGE_ROUTE);
+        if !is_first_edge_route {
+            return None;
+        }
+
+        let is_waiting = self
+            .edge()
+            .iter()
+            .filter_map(|service| self.services.get(service))
+            .any(|state| state.snapshot.is_some() && state.sendable.is_none());
+        is_waiting.then(|| requested_at + CLUSTERS_WITHIN)
     }
 
     fn respond(&mut self, kind: Type, now: Duration) -> Option<DiscoveryResponse> {
@@ -506,12 +519,36 @@ impl Stream {
     /// Records the routes that were just sent.
     fn record_sent_routes(&mut self) {
         for state in self.services.values_mut().filter(|state| state.is_called) {
+            // A route that equals the newest one is recorded with the newest revision, so that its
+            // ack confirms that revision.
             state.last_sent = state.sendable.clone().map(|route| match &state.snapshot {
                 Some(newest) if newest.routing == route.routing => Route::from_snapshot(newest),
                 _ => route,
             });
         }
     }
+}
+
+/// Whether the client has accepted each cluster in the route of `snapshot`, and its endpoints.
+fn has_accepted_clusters(
+    snapshot: &ServiceSnapshot,
+    clusters: &TypeSubscription,
+    endpoints: &TypeSubscription,
+) -> bool {
+    snapshot.routing.clusters().iter().all(|name| {
+        let has_cluster = clusters.has_endpoints(name).is_some();
+
+        // An empty list of endpoints is enough only if the cluster has no instances to call.
+        let is_empty = !snapshot
+            .clusters
+            .get(name)
+            .is_some_and(|cluster| cluster.is_callable);
+        let has_endpoints = endpoints
+            .has_endpoints(name)
+            .is_some_and(|is_callable| is_callable || is_empty);
+
+        has_cluster && has_endpoints
+    })
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ const NAMES_MAX: usize = 16_384;
 /// The longest name of a resource that counts as one subscription, in bytes.
 const NAME_BYTES: usize = 256;
 
+/// The gRPC status code for a resource that does not exist.
 const NOT_FOUND: i32 = 5;
 
 /// Maximum length of a stored rejection reason.
@@ -42,7 +43,8 @@ pub(super) struct SentVersion {
     pub(super) version: u64,
     /// The latest revision of the service with this version.
     pub(super) revision: u64,
-    /// Whether a cluster has own instances to call. Only its endpoints can have `false` here.
+    /// Whether the cluster has instances to call in its own group. This can be `false` only for a
+    /// resource of the type `Endpoints`.
     pub(super) is_callable: bool,
 }
 
@@ -65,6 +67,7 @@ pub(super) struct AckResult {
     pub(super) reason: String,
 }
 
+/// A response that the client has neither acknowledged nor rejected yet.
 #[derive(Debug)]
 struct Pending {
     nonce: String,
@@ -81,9 +84,11 @@ pub(super) struct TypeSubscription {
     pub(super) services: BTreeSet<ServiceName>,
     /// Number of subscriptions for which `names` count. A long name counts more than once.
     pub(super) count: usize,
+    /// When the first request of this type came.
     pub(super) requested_at: Option<Duration>,
     /// Whether the client comes from another stream and has resources from there.
     pub(super) is_resumed: bool,
+    /// The version of each resource that the client has acknowledged last.
     pub(super) accepted: BTreeMap<String, SentVersion>,
     /// Whether there may be updates to send.
     pub(super) is_due: bool,
@@ -93,6 +98,7 @@ pub(super) struct TypeSubscription {
     /// The first resource that had no room in the last response.
     left_over: Option<String>,
     pending: Option<Pending>,
+    /// The number of responses so far, which is also the nonce of the last response.
     responses: u64,
 }
 
@@ -119,13 +125,9 @@ impl TypeSubscription {
             .take_if(|pending| pending.nonce == request.response_nonce);
         // A request that neither changes the names nor answers a response causes no work.
         self.is_due |= has_new_names || answered.is_some();
-        let ack = answered.map(|response| {
-            self.record_ack(
-                kind,
-                response,
-                request.error_detail.map(|detail| detail.message),
-            )
-        });
+
+        let rejection = request.error_detail.map(|detail| detail.message);
+        let ack = answered.map(|response| self.record_ack(kind, response, rejection));
         Ok((has_new_names, ack))
     }
 
@@ -139,11 +141,14 @@ impl TypeSubscription {
             });
         }
 
-        // No names mean a wildcard, unless the client named some before.
+        // An empty list subscribes to all resources. But after the client has named resources, an
+        // empty list means that it unsubscribes from them.
         let is_first = self.requested_at.is_none();
         let never_named = is_first || self.is_wildcard;
-        let is_wildcard = kind.is_full_state()
-            && (names.is_empty() && never_named || names.iter().any(|name| name == "*"));
+        let asks_for_all =
+            (names.is_empty() && never_named) || names.iter().any(|name| name == "*");
+        let is_wildcard = kind.is_full_state() && asks_for_all;
+
         let names = names.into_iter().filter(|name| name != "*").collect();
         if !is_first && is_wildcard == self.is_wildcard && names == self.names {
             return Ok(false);
@@ -163,7 +168,8 @@ impl TypeSubscription {
             .sum();
 
         if !self.is_wildcard {
-            // A client that unsubscribes drops the resource.
+            // A client drops a resource when it unsubscribes. The versions are forgotten here too,
+            // so that the resource is sent again if the client subscribes again.
             let names = &self.names;
             self.last_sent.retain(|name, _| names.contains(name));
             self.accepted.retain(|name, _| names.contains(name));
@@ -175,28 +181,33 @@ impl TypeSubscription {
         Ok(true)
     }
 
+    /// Records which resources of `response` the client has accepted. `reason` is set if the client
+    /// has rejected the response.
     fn record_ack(&mut self, kind: Type, response: Pending, reason: Option<String>) -> AckResult {
         let mut ack = AckResult::default();
         let is_refused = reason.is_some();
         ack.reason = reason.unwrap_or_default();
 
-        // Clients accept valid resources of a response and name the others in the error.
+        // Clients accept the valid resources of a response and name the others in the reason. If
+        // the reason names no resource, all of them count as rejected.
         let reason_words: HashSet<&str> = words(&ack.reason).take(REASON_WORDS_MAX).collect();
         let is_named = |name: &String| {
             words(name)
                 .next()
                 .is_some_and(|word| reason_words.contains(word))
         };
-        let names_some = response.versions.keys().any(is_named);
+        let names_a_resource = response.versions.keys().any(is_named);
         let (refused, accepted) = response
             .versions
             .into_iter()
             .partition::<BTreeMap<_, _>, _>(|(name, _)| {
-                is_refused && (!names_some || is_named(name))
+                is_refused && (!names_a_resource || is_named(name))
             });
         ack.refused = refused.into_keys().collect();
         ack.reason = shortened(&ack.reason, REASON_BYTES_MAX);
 
+        // A response of such a type replaces all resources, so the client drops those that it
+        // omits. Of a rejected resource, the client keeps the earlier version.
         if kind.is_full_state() {
             let refused = &ack.refused;
             self.accepted
@@ -220,7 +231,7 @@ impl TypeSubscription {
         }
     }
 
-    /// Sends a resource again, because the client dropped it.
+    /// Forgets that a resource was sent, so that the next response has it again.
     pub(super) fn resend(&mut self, name: &str) {
         self.is_due |= self.last_sent.remove(name).is_some();
         self.accepted.remove(name);
@@ -253,8 +264,11 @@ impl TypeSubscription {
 
     /// Whether a response may be sent now.
     pub(super) fn is_ready(&self, now: Duration) -> bool {
-        let waits = |pending: &Pending| now.saturating_sub(pending.since) < ACK_TIMEOUT;
-        self.requested_at.is_some() && self.is_due && !self.pending.as_ref().is_some_and(waits)
+        let awaits_ack = self
+            .pending
+            .as_ref()
+            .is_some_and(|pending| now.saturating_sub(pending.since) < ACK_TIMEOUT);
+        self.requested_at.is_some() && self.is_due && !awaits_ack
     }
 
     /// When the next response is sent without an ack of the last one.
@@ -265,6 +279,24 @@ impl TypeSubscription {
         Some(self.pending.as_ref()?.since + ACK_TIMEOUT)
     }
 
+    /// Whether `contents` differ from what was sent to the client.
+    fn has_updates(&self, kind: Type, contents: &BTreeMap<String, Content>) -> bool {
+        let has_changed = contents.iter().any(|(name, content)| match content {
+            Content::Known(sent, _) => self.last_version(name) != Some(sent.version),
+            // A missing resource can only be reported for types that are sent as a whole.
+            Content::Unknown => kind.is_full_state() && self.last_sent.get(name) != Some(&None),
+            Content::Unchanged => false,
+        });
+        if has_changed {
+            return true;
+        }
+
+        // A type that is sent as a whole also needs a first response if it has no resources, and a
+        // response when a resource is removed.
+        let is_gone = |name: &String| !contents.contains_key(name);
+        kind.is_full_state() && (!self.has_responded || self.last_sent.keys().any(is_gone))
+    }
+
     /// Builds a response with all updates, if there are any.
     pub(super) fn respond(
         &mut self,
@@ -273,20 +305,12 @@ impl TypeSubscription {
         mut contents: BTreeMap<String, Content>,
     ) -> Option<DiscoveryResponse> {
         self.is_due = false;
-        let is_new = |(name, content): (&String, &Content)| match content {
-            Content::Known(sent, _) => self.last_version(name) != Some(sent.version),
-            // A missing resource can only be reported for types that are sent as a whole.
-            Content::Unknown => kind.is_full_state() && self.last_sent.get(name) != Some(&None),
-            Content::Unchanged => false,
-        };
-        let is_whole = kind.is_full_state();
-        let is_gone = |name: &String| !contents.contains_key(name);
-        let has_updates = contents.iter().any(is_new)
-            || is_whole && (!self.has_responded || self.last_sent.keys().any(is_gone));
-        if !has_updates {
+        if !self.has_updates(kind, &contents) {
             return None;
         }
 
+        // If a type is sent as a whole, each response has all its resources, changed or not.
+        let is_whole = kind.is_full_state();
         let mut response = DiscoveryResponse {
             type_url: kind.url().to_owned(),
             ..DiscoveryResponse::default()
@@ -301,9 +325,11 @@ impl TypeSubscription {
 
         // The response starts where the last one ended. Otherwise a large service that changes all
         // the time would be sent again and again, and later ones never.
-        let left_over = self.left_over.take();
-        let first = left_over.map(|name| contents.split_off(&name));
-        for (name, content) in first.unwrap_or_default().into_iter().chain(contents) {
+        let left_over = match self.left_over.take() {
+            Some(name) => contents.split_off(&name),
+            None => BTreeMap::new(),
+        };
+        for (name, content) in left_over.into_iter().chain(contents) {
             match content {
                 Content::Known(sent, resource) => {
                     let last = last_sent.get(&name).copied().flatten();
@@ -354,7 +380,8 @@ fn unknown(name: &str) -> ResourceError {
     }
 }
 
-/// Equal contents have the same version on all replicas.
+/// The version of a response: a checksum of the names and versions of the resources. So equal
+/// contents have the same version on all replicas.
 fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
     let mut bytes = Vec::new();
     for (name, sent) in last_sent {

@@ -37,8 +37,12 @@ use crate::net::admission::quota::{Permit, Resource};
 /// wait 2 seconds for the stream.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The encoded field `possibly_stale = true` of a `ResolveResponse`.
-const STALE_FIELD: [u8; 2] = [3 << 3, 1];
+/// The number of the field `possibly_stale` in the message `ResolveResponse`.
+const STALE_FIELD_NUMBER: u8 = 3;
+
+/// The field `possibly_stale = true` as Protobuf encodes it: a tag, then the value. The tag has the
+/// number of the field above three bits for the wire type, which is 0 for a `bool`.
+const STALE_FIELD: [u8; 2] = [STALE_FIELD_NUMBER << 3, 1];
 
 #[derive(Clone, Debug)]
 pub struct DiscoveryService {
@@ -67,6 +71,8 @@ impl DiscoveryService {
             Some(present) if !is_known => present.wait_for_lookups().await,
             _ => None,
         };
+
+        // The view may have changed while the request waited for the permit, so it is read again.
         let newest = permit
             .is_some()
             .then(|| self.parts.callers.views.latest(&service));
@@ -101,13 +107,19 @@ impl DiscoveryService {
         self.parts.cluster.require_caught_up()?;
         self.parts.cluster.require_settled()?;
 
-        let is_current = !self.parts.cluster.possibly_stale() && {
-            let caught_up = timeout(CATCH_UP_TIMEOUT, self.parts.cluster.raft.read_barrier());
-            matches!(caught_up.await, Ok(Ok(_)))
-        };
-
+        let is_current = self.try_catch_up().await;
         let session = Session::new(self.parts, client, body, permit, is_current);
         Ok(response(session))
+    }
+
+    /// Waits briefly until this replica has all confirmed changes. Returns whether it has them.
+    async fn try_catch_up(&self) -> bool {
+        if self.parts.cluster.possibly_stale() {
+            return false;
+        }
+
+        let caught_up = timeout(CATCH_UP_TIMEOUT, self.parts.cluster.raft.read_barrier()).await;
+        matches!(caught_up, Ok(Ok(_)))
     }
 
     async fn list_services(self, body: Body) -> Result<Bytes, Status> {
@@ -134,7 +146,7 @@ impl DiscoveryService {
     async fn answer(self, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
         let method = head.uri.path().rsplit('/').next();
-        let answered = match method {
+        let result = match method {
             Some("Resolve") => self.resolve(body).await,
             Some("Watch") => {
                 let watching = self.watch(head.extensions, body).await;
@@ -146,7 +158,7 @@ impl DiscoveryService {
                 head.uri.path()
             ))),
         };
-        match answered {
+        match result {
             Ok(frame) => unary_response(frame),
             Err(status) => status.into_http(),
         }

@@ -25,6 +25,7 @@ use crate::raft::serving::Serving;
 
 const LEASES_PER_RENEWAL_MAX: usize = 10_000;
 
+/// Maximum number of waiting requests whose leases are renewed in one message to the leader.
 const REQUESTS_TOGETHER_MAX: usize = 1_024;
 
 /// An open keepalive stream. When it is dropped because the connection broke, its leases are
@@ -39,8 +40,9 @@ pub(super) struct Session {
     answers: VecDeque<Result<KeepaliveResponse, Status>>,
     id: StreamId,
     leases: LeaseCache,
-    /// The number of `leases` that the leader has confirmed. The others come after them.
+    /// The number of `leases` that the leader has confirmed. They come first in `leases`.
     confirmed: usize,
+    /// The leases whose notice to retire was sent already.
     told_to_retire: HashSet<LeaseKey>,
     notices: watch::Receiver<u64>,
     /// The route revision that was sent last, by service; 0 for none.
@@ -124,7 +126,8 @@ impl Session {
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = leaving.cancelled() => {}
-                    // The first keepalives pass, because the instance may reach no other replica.
+                    // An unhealthy replica sends the client away only once the stream has leases.
+                    // The first keepalives are tried, as the instance may reach no other replica.
                     _ = self.health.wait_for(|health| health.serving != Serving::Yes), if has_leases => {}
                 }
             };
@@ -137,11 +140,11 @@ impl Session {
                 }
                 request = self.requests.message() => {
                     let Ok(Some(request)) = request else { return None };
-                    let requests = self.with_waiting(request);
+                    let requests = self.batch_with_waiting(request);
                     self.renew(requests).await;
                 }
-                // Without this condition, clients could open thousands of streams that each change
-                // wakes.
+                // Only streams with leases wait for notices. Otherwise a client could open
+                // thousands of empty streams, and each change would wake them all.
                 Ok(()) = self.notices.changed(), if has_leases => {
                     if let Some(notice) = self.notice_about_leases() {
                         return Some(Ok(notice));
@@ -185,7 +188,7 @@ impl Session {
     /// Returns `first` and the requests that have arrived after it, to renew all their leases
     /// together. A client may send one request for each of thousands of leases, and each message to
     /// the leader takes about 20 ms.
-    fn with_waiting(&mut self, first: KeepaliveRequest) -> Vec<KeepaliveRequest> {
+    fn batch_with_waiting(&mut self, first: KeepaliveRequest) -> Vec<KeepaliveRequest> {
         let mut leases = first.leases.len();
         let mut requests = vec![first];
         while requests.len() < REQUESTS_TOGETHER_MAX
@@ -202,23 +205,25 @@ impl Session {
     /// ends.
     async fn renew(&mut self, mut requests: Vec<KeepaliveRequest>) {
         let count = requests.iter().map(|request| request.leases.len()).sum();
-        // The leases are counted before their names are read, which takes milliseconds.
+        // The quota is checked before the names of the leases are parsed, because parsing takes
+        // milliseconds, which a client above its quota must not be able to cause.
         if let Err(refusal) = self.permit.resize(self.leases.len().max(count)) {
             return self.answers.push_back(Err(refusal.into()));
         }
 
         let mut keys = Vec::new();
-        let mut invalid = None;
-        for (number, request) in requests.iter().enumerate() {
-            if let Err(status) = self.enter(request, &mut keys) {
-                invalid = Some((number, status));
+        let mut valid_requests = 0;
+        let mut rejection = None;
+        for request in &requests {
+            if let Err(status) = self.add_leases(request, &mut keys) {
+                rejection = Some(status);
                 break;
             }
-        }
-        if let Some((number, _)) = invalid {
-            requests.truncate(number);
+            valid_requests += 1;
         }
 
+        // The requests before an invalid one are still answered. The error follows their answers.
+        requests.truncate(valid_requests);
         if !requests.is_empty() {
             let renewed = if keys.is_empty() {
                 Ok(Vec::new())
@@ -238,14 +243,14 @@ impl Session {
             }
         }
 
-        match invalid {
+        match rejection {
             None => self.confirmed = self.leases.len(),
-            Some((_, status)) => self.answers.push_back(Err(status)),
+            Some(status) => self.answers.push_back(Err(status)),
         }
     }
 
     /// Assigns the leases of a request to this stream, and adds them to `keys`.
-    fn enter(
+    fn add_leases(
         &mut self,
         request: &KeepaliveRequest,
         keys: &mut Vec<LeaseKey>,
@@ -259,12 +264,16 @@ impl Session {
         }
 
         let keepalives = &self.parts.instances.keepalives;
+        let first_key = keys.len();
+
+        // `moves` counts how often any lease has moved between streams. If it is the same as when
+        // this stream got a lease, the stream still holds that lease and need not claim it again.
         let moves = keepalives.moves();
-        let begin = keys.len();
         let mut are_held = true;
         for lease in &request.leases {
             let (key, held_as_of) = self.leases.key(lease).map_err(from_invalid)?;
             are_held &= *held_as_of == Some(moves);
+            // The permission is checked only when a lease is new on this stream.
             if held_as_of.is_none() {
                 self.client.require_service(&key.service)?;
                 self.client
@@ -285,15 +294,18 @@ impl Session {
         }
         self.permit.resize(self.leases.len().max(keys.len()))?;
 
-        let served = match (keys.get(begin), request.served_certificate_ends) {
-            (None, _) | (_, 0) => None,
-            (Some(key), ends) => Some((format!("{}/{}", key.service, key.instance), ends)),
+        // The certificate is listed under the first instance of the request. An end of 0 means that
+        // no certificate is due for renewal.
+        let ends = request.served_certificate_ends;
+        let served = match keys.get(first_key) {
+            Some(key) if ends != 0 => Some((format!("{}/{}", key.service, key.instance), ends)),
+            _ => None,
         };
         self.client.set_served_certificate(served);
 
         if !are_held {
-            self.has_new_drains |= !keepalives.drained(keys.iter().skip(begin)).is_empty();
-            let moves = keepalives.hold(self.id, keys.iter().skip(begin));
+            self.has_new_drains |= !keepalives.drained(keys.iter().skip(first_key)).is_empty();
+            let moves = keepalives.hold(self.id, keys.iter().skip(first_key));
             for lease in &request.leases {
                 let (_, held_as_of) = self.leases.key(lease).map_err(from_invalid)?;
                 *held_as_of = Some(moves);
@@ -315,13 +327,16 @@ impl Session {
 
         // This cannot fail, because the number of leases does not rise.
         let _ = self.permit.resize(self.leases.len());
-        let lost: HashSet<_> = lost
+
+        let lost_names: HashSet<_> = lost
             .iter()
             .map(|key| (key.service.as_str(), key.instance.as_str(), key.lease.0))
             .collect();
-        let is_lost =
-            |lease: &LeaseRef| lost.contains(&(&*lease.service, &*lease.instance_id, lease.lease));
+        let is_lost = |lease: &LeaseRef| {
+            lost_names.contains(&(&*lease.service, &*lease.instance_id, lease.lease))
+        };
 
+        // Only the first answer carries the leases that must retire.
         let mut retire = self.newly_retiring();
         for request in requests {
             let mut lost = request.leases;
@@ -339,7 +354,8 @@ impl Session {
     /// An answer with the id of the cluster and new routes.
     fn answer(&mut self) -> KeepaliveResponse {
         let tls = self.parts.net.tls.as_deref();
-        // A replica that has started may lack the newest revocations.
+        // A replica that has just started may lack the newest revocations, so it sends none until
+        // it has caught up.
         let is_caught_up = self.parts.cluster.raft.status().borrow().caught_up;
         KeepaliveResponse {
             revoked: if is_caught_up {
@@ -363,13 +379,14 @@ impl Session {
         }
     }
 
+    /// The routes of this stream's services that have changed since they were last sent.
     fn new_routes(&mut self) -> Vec<KnownRoute> {
         if !mem::take(&mut self.has_new_routes) {
             return Vec::new();
         }
 
-        // Services whose leases have all ended are removed, so the map has at most one entry for
-        // each lease.
+        // A service stays in the map after its leases have ended. So that the map cannot grow
+        // without limit, such services are removed once it has more entries than a stream can need.
         if self.sent_routes.len() > LEASES_PER_RENEWAL_MAX {
             let held: HashSet<_> = self
                 .leases
@@ -389,7 +406,7 @@ impl Session {
                     routes.push(convert::known_route(cluster, view));
                 }
                 Some(_) => {}
-                // This replica has not applied the registration yet.
+                // This replica has not applied the registration yet, so the next answer retries.
                 None => self.has_new_routes = true,
             }
         }
@@ -398,7 +415,8 @@ impl Session {
 
     /// All drained leases of this stream, if they differ from those that were sent last.
     fn new_drains(&mut self) -> Option<DrainedLeases> {
-        // A replica that has started may lack the newest drains.
+        // A replica that has just started may lack the newest drains, so it sends none until it has
+        // caught up.
         if !self.has_new_drains || !self.parts.cluster.raft.status().borrow().caught_up {
             return None;
         }

@@ -44,8 +44,8 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Creates the service. `closing` ends it later than the client services, because a leadership
-    /// transfer needs it.
+    /// Creates the service. `closing` is cancelled after the client services have ended, because a
+    /// leadership transfer still needs this service.
     pub(crate) fn new(
         parts: Parts,
         closing: CancellationToken,
@@ -65,16 +65,15 @@ impl PeerService {
             Query::Load(request) => {
                 let now = parts.cluster.started.elapsed();
                 let services = service_names(&request.services)?;
-                Answer::Load(if request.all_dependencies {
-                    parts.callers.reports.all_dependencies(now)
+                let reports = &parts.callers.reports;
+                let load = if request.all_dependencies {
+                    reports.all_dependencies(now)
                 } else if request.all_groups {
-                    parts.callers.reports.active_groups(now)
+                    reports.active_groups(now)
                 } else {
-                    parts
-                        .callers
-                        .reports
-                        .totals(now, &services, request.table())
-                })
+                    reports.totals(now, &services, request.table())
+                };
+                Answer::Load(load)
             }
             Query::Alarms(request) => {
                 let services = service_names(&request.services)?;
@@ -102,12 +101,12 @@ impl PeerService {
     async fn acks(&self, request: AcksRequest) -> Result<AcksResponse, Status> {
         let services = service_names(&request.services)?;
         let collector = &self.parts.callers.ack_collector;
-        Ok(if request.route_revisions.is_empty() {
-            collector.confirmed(&services, request.when_confirmed).await;
-            collector.own_acks(&services).await
-        } else {
-            collector.own_counts(&services, &request.route_revisions)
-        })
+        if !request.route_revisions.is_empty() {
+            return Ok(collector.own_counts(&services, &request.route_revisions));
+        }
+
+        collector.confirmed(&services, request.when_confirmed).await;
+        Ok(collector.own_acks(&services).await)
     }
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
@@ -132,13 +131,13 @@ impl Peer for PeerService {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let handle = &self.parts.cluster.raft;
         let mut host = Some(client.address.ip());
-        let mut named = NamedSender::default();
+        let mut named_sender = NamedSender::default();
         let mut batches = request.into_inner();
 
         loop {
             let batch = tokio::select! {
                 () = self.closing.cancelled() => return Err(Status::unavailable("the replica is stopping")),
-                // The sender opens another stream.
+                // The sender must leave this connection, and then opens another stream.
                 () = client.leaving.cancelled() => return Ok(Response::new(RaftResponse {})),
                 batch = batches.message() => batch?,
             };
@@ -150,7 +149,7 @@ impl Peer for PeerService {
             if batch.cluster_id == handle.cluster_id() {
                 let sender = (batch.from_replica, batch.from_disk);
                 handle
-                    .check_sender(sender, &mut named)
+                    .check_sender(sender, &mut named_sender)
                     .await
                     .map_err(DeliverError::from)?;
             } else if let Some(member) = OtherMember::from_request(&batch) {
@@ -158,6 +157,7 @@ impl Peer for PeerService {
             }
 
             handle.step(batch)?;
+            // Connections are reserved for the sender's host after its first accepted batch.
             if let Some(host) = host.take() {
                 self.connection_limit.reserve_for_host(host);
             }
@@ -181,27 +181,29 @@ impl Peer for PeerService {
 
         let handle = &self.parts.cluster.raft;
         let from_disk = head.from_disk;
-        let to = Identity {
+        let addressee = Identity {
             replica_id: head.to_replica,
             cluster_id: head.cluster_id,
             disk_id: head.to_disk,
         };
-        handle.check_receiver(to).map_err(DeliverError::from)?;
+        handle
+            .check_receiver(addressee)
+            .map_err(DeliverError::from)?;
 
-        let mut arriving = SnapshotReceiver::begin(head)?;
+        let mut receiver = SnapshotReceiver::begin(head)?;
         while let Some(next) = parts.message().await? {
             match next.part {
-                Some(Part::Chunk(chunk)) => arriving.push(&chunk)?,
+                Some(Part::Chunk(chunk)) => receiver.push(&chunk)?,
                 _ => return Err(Status::invalid_argument("a snapshot has one head")),
             }
         }
 
-        let message = arriving.finish()?;
+        let message = receiver.finish()?;
         client.require_replica(message.from)?;
         let sender = (message.from, from_disk);
-        let mut named = NamedSender::default();
+        let mut named_sender = NamedSender::default();
         handle
-            .check_sender(sender, &mut named)
+            .check_sender(sender, &mut named_sender)
             .await
             .map_err(DeliverError::from)?;
 
@@ -284,7 +286,7 @@ impl Peer for PeerService {
         client.require_replica(asker.replica_id)?;
 
         let handle = &self.parts.cluster.raft;
-        let own = self.parts.cluster.peers.local();
+        let local = self.parts.cluster.peers.local();
         let (members, applied_index) = {
             let status = handle.status();
             let status = status.borrow();
@@ -292,8 +294,10 @@ impl Peer for PeerService {
         };
         let membership = &members.membership;
         // Prefer the address in the log, on which the members agreed.
-        let address = membership.get(own.id).map(|member| member.address.clone());
-        let known = membership.get(asker.replica_id);
+        let address = membership
+            .get(local.id)
+            .map(|member| member.address.clone());
+        let asking_member = membership.get(asker.replica_id);
         let voters = members.roles.voters.iter().filter_map(|id| {
             let address = membership.get(*id)?.address.clone();
             let replica_id = *id;
@@ -304,12 +308,12 @@ impl Peer for PeerService {
         });
 
         Ok(Response::new(IdentifyResponse {
-            replica_id: own.id,
-            disk_id: own.contact.disk_id,
-            address: address.unwrap_or_else(|| own.contact.address.clone()),
-            cluster_id: own.cluster_id,
+            replica_id: local.id,
+            disk_id: local.contact.disk_id,
+            address: address.unwrap_or_else(|| local.contact.address.clone()),
+            cluster_id: local.cluster_id,
             founders: Vec::new(),
-            known_disk: known.map_or(0, |member| member.disk_id),
+            known_disk: asking_member.map_or(0, |member| member.disk_id),
             removed: membership.was_removed(asker.disk_id),
             voters: voters.collect(),
             applied_index,

@@ -90,7 +90,7 @@ impl RegistrationService {
     }
 }
 
-/// Counts and checks the instances of one call.
+/// The number of instances that one call registers. Fails if there are none, or too many.
 fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
     let count = requests
         .iter()
@@ -141,8 +141,8 @@ impl Registration for RegistrationService {
             self.parts
                 .cluster
                 .require_registry(&client, request.cluster_id)?;
-            // To refuse each of 1,000 instances would take milliseconds. Names that are invalid are
-            // refused below.
+            // A missing permission refuses the whole batch, because a refusal for each of 1,000
+            // instances would take milliseconds. An invalid name is refused later, on its own.
             if let Ok(service) = ServiceName::parse(&request.service) {
                 client.require_service(&service)?;
             }
@@ -150,7 +150,8 @@ impl Registration for RegistrationService {
 
         let mut commands = Vec::with_capacity(requests.len());
         for request in requests {
-            // Other tasks, such as those of Raft, must not wait for the whole batch.
+            // This yields now and then, so that other tasks, such as Raft's, do not have to wait
+            // for the whole batch.
             consume_budget().await;
             commands.push(self.command(&client, request));
         }

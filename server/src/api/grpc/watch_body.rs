@@ -47,9 +47,10 @@ pub(super) struct Session {
     _server_state: Subscription,
     /// Returns when the caller must leave this connection.
     leaving: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Answers that wait to be sent: at most those to the requests of one poll.
+    /// Answers that wait to be sent: at most the answers to the requests of one poll.
     answers: VecDeque<Update>,
     revoked: RevokedUpdates,
+    /// The value of `possibly_stale` that the caller was told last.
     sent_cut_off: bool,
     /// Whether the last poll sent an answer and read no requests.
     has_sent: bool,
@@ -60,8 +61,8 @@ pub(super) struct Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // This also applies if the caller ended the stream: it may be connecting to another
-        // replica, and uses its last view until then.
+        // The stream counts as broken even if the caller has ended it. The caller may be connecting
+        // to another replica, and uses its last view until then.
         self.stream
             .stream_broke(self.parts.cluster.started.elapsed());
     }
@@ -136,6 +137,25 @@ impl Session {
         true
     }
 
+    /// Ends the stream with a goodbye if the replica stops, or if the caller must leave this
+    /// connection.
+    fn poll_leaving(&mut self, context: &mut Context<'_>) {
+        // If the replica stops, all its callers leave together. Otherwise only this caller does.
+        let leaving_callers = if self.parts.callers.server_state.is_stopping() {
+            self.parts.callers.connected.count()
+        } else if self.leaving.as_mut().poll(context).is_ready() {
+            1
+        } else {
+            return;
+        };
+
+        if self.ending.is_none() {
+            let going_away = watch_response::Kind::GoingAway(goodbye(leaving_callers));
+            self.answers.push_back(Update::own(going_away));
+            self.ending = Some(Ok(()));
+        }
+    }
+
     /// The next answer.
     fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
         if self.stream.is_welcomed()
@@ -151,6 +171,8 @@ impl Session {
             return Poll::Ready(answer.framed(is_cut_off));
         }
 
+        // The caller learns at once that its views may be stale, or no longer are, even if no
+        // service has changed.
         if is_cut_off != self.sent_cut_off {
             self.sent_cut_off = is_cut_off;
             let nothing_else = WatchResponse {
@@ -181,35 +203,25 @@ impl HttpBody for Session {
 
         // The waker is set before anything is read, so that a later change wakes this task.
         this.stream.notifier().set_waker(context);
-        let leaving = if this.parts.callers.server_state.is_stopping() {
-            Some(this.parts.callers.connected.count())
-        } else {
-            this.leaving.as_mut().poll(context).is_ready().then_some(1)
-        };
-        if this.ending.is_none()
-            && let Some(callers) = leaving
-        {
-            let goodbye = Update::own(watch_response::Kind::GoingAway(goodbye(callers)));
-            this.answers.push_back(goodbye);
-            this.ending = Some(Ok(()));
-        }
+        this.poll_leaving(context);
 
-        // Most wake-ups are for a change of a service, so updates are sent first. Polling for
-        // requests takes the lock of the connection.
-        if this.ending.is_none()
-            && !std::mem::replace(&mut this.has_sent, false)
-            && let Poll::Ready(bytes) = this.poll_answer(context)
-        {
-            this.has_sent = true;
-            return Poll::Ready(Some(Ok(Frame::data(bytes))));
+        // Most wake-ups are for a change of a service, so an update is sent before the requests are
+        // polled, which takes the lock of the connection. The next poll skips this step, so that a
+        // steady flow of updates cannot keep the requests from being read.
+        if this.ending.is_none() {
+            if this.has_sent {
+                this.has_sent = false;
+            } else if let Poll::Ready(bytes) = this.poll_answer(context) {
+                this.has_sent = true;
+                return Poll::Ready(Some(Ok(Frame::data(bytes))));
+            }
         }
 
         let has_more_requests = this.ending.is_none() && this.handle_requests(context);
-        let answer = match (&this.ending, this.answers.is_empty()) {
-            (Some(_), true) => Poll::Pending,
-            _ => this.poll_answer(context),
-        };
-        if let Poll::Ready(bytes) = answer {
+
+        // A stream that ends still sends the answers that are waiting, but no further updates.
+        let may_send = this.ending.is_none() || !this.answers.is_empty();
+        if may_send && let Poll::Ready(bytes) = this.poll_answer(context) {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
 

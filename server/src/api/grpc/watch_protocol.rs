@@ -13,10 +13,10 @@ use trimtab_load::dependencies::Source;
 use trimtab_load::load::called;
 use trimtab_proto::REPORTED_INSTANCES_MAX;
 use trimtab_proto::v1::{
-    Absent, Hello, LoadReports, Subscribe, Unchanged, WatchRequest, WatchResponse, Welcome,
-    watch_request, watch_response,
+    Absent, GroupLoad, Hello, InstanceErrors, LoadReports, Subscribe, Unchanged, WatchRequest,
+    WatchResponse, Welcome, watch_request, watch_response,
 };
-use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::printable::chosen_name;
 use trimtab_registry::rejection::Invalid;
 use trimtab_tls::Identity;
@@ -25,7 +25,7 @@ use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{ConnectedCallers, ConnectionId};
 use crate::callers::reports;
 use crate::callers::reports::report_limit::{REPORT_INTERVAL, ReportLimit};
-use crate::callers::reports::totals::{Reports, Subject};
+use crate::callers::reports::totals::{Reported, Reports, Subject};
 use crate::callers::views::encoded_view::PublishedView;
 use crate::callers::views::notifier::Notifier;
 use crate::callers::views::store::{Subscription, Views};
@@ -37,8 +37,12 @@ pub const LOADS_PER_REPORT_MAX: usize = 1_024;
 
 const CALLER_NAME_BYTES_MAX: usize = 128;
 
-/// The encoded field `possibly_stale = true` of a `WatchResponse`.
-const STALE_FIELD: [u8; 2] = [5 << 3, 1];
+/// The number of the field `possibly_stale` in the message `WatchResponse`.
+const STALE_FIELD_NUMBER: u8 = 5;
+
+/// The field `possibly_stale = true` as Protobuf encodes it: a tag, then the value. The tag has the
+/// number of the field above three bits for the wire type, which is 0 for a `bool`.
+const STALE_FIELD: [u8; 2] = [STALE_FIELD_NUMBER << 3, 1];
 
 /// Facts about the replica in the first answer of a stream.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,7 +51,7 @@ pub struct ReplicaInfo {
     pub cluster: u64,
     /// Time for which the registry still counts as new.
     pub new_for: Option<Duration>,
-    /// The cluster whose snapshot this one was restored from; 0 for none.
+    /// The cluster whose snapshot this cluster was restored from; 0 for none.
     pub restored_from: u64,
     /// Whether the replica had all confirmed changes when the stream began.
     pub is_current: bool,
@@ -64,7 +68,7 @@ pub struct WatchStream {
     services: HashMap<ServiceName, WatchedService>,
     connection: Option<ConnectionId>,
     report_limit: ReportLimit,
-    /// The release whose calls the reports have.
+    /// The release that makes the calls which this stream reports.
     source: Source,
 }
 
@@ -74,9 +78,18 @@ struct WatchedService {
     takes_deltas: bool,
     /// The view that the caller had when it subscribed, until the first answer.
     known_view: Option<Subscribe>,
+    /// The revision from which the next delta starts. `None` if the caller needs a whole view.
     sent_revision: Option<u64>,
-    /// The newest revision of any answer. An ack of a later one is not valid.
+    /// The newest revision of any answer. An ack of a later revision is not valid.
     newest_revision: u64,
+}
+
+/// The entries of one load report, after they were checked against the views.
+#[derive(Default)]
+struct CheckedReport {
+    loads: Vec<(Subject, Reported)>,
+    /// The number of calls in flight to each group.
+    in_flight: Vec<((ServiceName, GroupName), u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -117,7 +130,7 @@ impl WatchStream {
         }
     }
 
-    /// Wakes the task of this stream.
+    /// The notifier that wakes the task of this stream.
     pub fn notifier(&self) -> &Arc<Notifier> {
         &self.notifier
     }
@@ -181,11 +194,10 @@ impl WatchStream {
             }
             Some(watch_request::Kind::Ack(ack)) => {
                 let service = ServiceName::parse(&ack.service).map_err(from_invalid)?;
-                let newest = self
-                    .services
-                    .get(&service)
-                    .map(|watched| watched.newest_revision);
-                if newest.is_some_and(|newest| ack.revision <= newest) {
+                // A caller can only confirm a revision that this stream has already reached.
+                if let Some(watched) = self.services.get(&service)
+                    && ack.revision <= watched.newest_revision
+                {
                     self.callers.confirm(connection, &service, ack.revision);
                 }
             }
@@ -199,14 +211,14 @@ impl WatchStream {
                     "must be sent once",
                 )));
             }
-            // A request of a newer client. It is ignored.
+            // A newer client may send a kind of request that this release does not know.
             None => {}
         }
         Ok(None)
     }
 
     fn handle_hello(&mut self, hello: Hello) -> Result<watch_response::Kind, Status> {
-        // The id has the same rules as that of an instance.
+        // A caller's id must follow the same rules as the id of an instance.
         InstanceId::parse(&hello.caller_id)
             .map_err(|invalid| from_invalid(invalid.at("hello.caller_id")))?;
         if hello.name.len() > CALLER_NAME_BYTES_MAX {
@@ -228,21 +240,18 @@ impl WatchStream {
         let name = self.client.own_id(&hello.name);
         self.source = self.client.source_of_calls(&hello.part_of);
 
-        let callers = &self.callers;
-        self.connection = Some(if hello.observer {
-            callers.connect_observer()
+        if hello.observer {
+            self.connection = Some(self.callers.connect_observer());
         } else {
-            let connection = callers.connect_client(caller_id, hello.secret, name);
+            let connection = self.callers.connect_client(caller_id, hello.secret, name);
             if hello.is_link {
-                callers.mark_as_link(connection);
+                self.callers.mark_as_link(connection);
             }
-            callers.set_details(
-                connection,
-                &chosen_name(&hello.zone),
-                self.source.release.clone(),
-            );
-            connection
-        });
+            let zone = chosen_name(&hello.zone);
+            self.callers
+                .set_details(connection, &zone, self.source.release.clone());
+            self.connection = Some(connection);
+        }
 
         Ok(watch_response::Kind::Welcome(Welcome {
             replica_id: self.replica.replica,
@@ -259,8 +268,12 @@ impl WatchStream {
         connection: ConnectionId,
         mut request: Subscribe,
     ) -> Result<(), Status> {
-        // The request is stored. A field that was sent twice keeps the memory of its first value.
-        let service = ServiceName::parse(&mem::take(&mut request.service)).map_err(from_invalid)?;
+        // The request is kept as `known_view`, so the name is moved out of it and freed. Even a
+        // short name can hold much memory: if a client sends the field twice, the decoder reuses
+        // the buffer of the first value, which may be large.
+        let name = mem::take(&mut request.service);
+        let service = ServiceName::parse(&name).map_err(from_invalid)?;
+
         if !self.services.contains_key(&service) && self.services.len() >= SUBSCRIPTIONS_MAX {
             return Err(Status::resource_exhausted(format!(
                 "a watch stream has at most {SUBSCRIPTIONS_MAX} services; open another stream"
@@ -268,7 +281,7 @@ impl WatchStream {
         }
 
         match self.services.get_mut(&service) {
-            Some(watched) => watched.begin(request),
+            Some(watched) => watched.restart(request),
             None => {
                 self.callers.subscribe(connection, service.clone());
                 let subscription = self.views.subscribe(&service, &self.notifier);
@@ -285,12 +298,15 @@ impl WatchStream {
         Ok(())
     }
 
+    /// Counts the calls of a load report. If an entry is invalid, none of them is counted.
     fn report(
         &mut self,
         now: Duration,
         connection: ConnectionId,
         reports: &LoadReports,
     ) -> Result<(), Status> {
+        // A report above the rate limit is dropped unread, which bounds the work that one stream
+        // can cause. The stream stays open, so that the caller still gets its views.
         if !self.report_limit.allows(now) {
             return Ok(());
         }
@@ -302,101 +318,131 @@ impl WatchStream {
             )));
         }
 
-        let mut loads = Vec::new();
-        let mut in_flight = Vec::new();
-        for reported in &reports.loads {
-            let service = ServiceName::parse(&reported.service).map_err(from_invalid)?;
-            let called = called(&reported.group).map_err(from_invalid)?;
-            // Reports about unknown groups are not counted, so that a caller cannot fill the memory
-            // with names.
-            let latest = self.views.latest(&service);
-            let exists = match &called {
-                Some(group) => latest.has_group(group),
-                None => latest.present().is_some(),
-            };
-            let is_known = exists && self.services.contains_key(&service);
-            if is_known && let Some(present) = latest.present() {
-                let load = reports::convert::load(reported).map_err(from_invalid)?;
-                let subject = Subject::new(&present.view, called.clone());
-                loads.push((subject.by_rule(reported.by_rule), load));
-            }
-            if let Some(group) = called {
-                let calls = if is_known { reported.in_flight } else { 0 };
-                let service = latest.group_of().cloned().unwrap_or(service);
-                in_flight.push(((service, group), calls));
-            }
+        let mut checked = CheckedReport::default();
+        for group_load in &reports.loads {
+            self.add_group_load(&mut checked, group_load)?;
         }
-
-        for failed in reports.instance_errors.iter().take(REPORTED_INSTANCES_MAX) {
-            let service = ServiceName::parse(&failed.service).map_err(from_invalid)?;
-            let instance = InstanceId::parse(&failed.instance_id).map_err(from_invalid)?;
-            let latest = self.views.latest(&service);
-            if self.services.contains_key(&service)
-                && let Some(present) = latest.present()
-                && let Some(found) = present.view.instances.get(&instance)
-            {
-                let subject = Subject {
-                    instance: Some(instance),
-                    ..Subject::new(&present.view, Some(found.group().clone()))
-                        .by_rule(failed.by_rule)
-                };
-                loads.push((subject, reports::convert::instance_load(failed).into()));
-            }
+        for errors in reports.instance_errors.iter().take(REPORTED_INSTANCES_MAX) {
+            self.add_instance_errors(&mut checked, errors)?;
         }
 
         let identity = self.client.identity().map(Identity::as_str);
         self.reports.count_dependencies(
             now,
             &self.source,
-            loads.iter().map(|(subject, calls)| (subject, calls)),
+            checked
+                .loads
+                .iter()
+                .map(|(subject, calls)| (subject, calls)),
         );
-        self.reports.report(now, identity, loads);
-        self.callers.set_in_flight(connection, in_flight);
+        self.reports.report(now, identity, checked.loads);
+        self.callers.set_in_flight(connection, checked.in_flight);
+        Ok(())
+    }
+
+    /// Adds the calls to one group to `checked`.
+    ///
+    /// The calls count only if the stream subscribes to the service, and the service and the group
+    /// exist. Otherwise a caller could fill the memory with invented names.
+    fn add_group_load(
+        &self,
+        checked: &mut CheckedReport,
+        group_load: &GroupLoad,
+    ) -> Result<(), Status> {
+        let service = ServiceName::parse(&group_load.service).map_err(from_invalid)?;
+        // Calls that found no instance have no group.
+        let group = called(&group_load.group).map_err(from_invalid)?;
+        let latest = self.views.latest(&service);
+
+        let mut calls_in_flight = 0;
+        if self.services.contains_key(&service)
+            && let Some(present) = latest.present()
+            && group.as_ref().is_none_or(|group| latest.has_group(group))
+        {
+            let load = reports::convert::load(group_load).map_err(from_invalid)?;
+            let subject = Subject::new(&present.view, group.clone()).by_rule(group_load.by_rule);
+            checked.loads.push((subject, load));
+            calls_in_flight = group_load.in_flight;
+        }
+
+        // A group whose calls do not count is listed with 0, which clears its earlier number.
+        if let Some(group) = group {
+            // Calls to the name `GROUP.SERVICE` are in flight to the service that has the group.
+            let service = latest.group_of().cloned().unwrap_or(service);
+            checked.in_flight.push(((service, group), calls_in_flight));
+        }
+        Ok(())
+    }
+
+    /// Adds the failed calls to one instance to `checked`, if the stream subscribes to the service
+    /// and the instance exists.
+    fn add_instance_errors(
+        &self,
+        checked: &mut CheckedReport,
+        errors: &InstanceErrors,
+    ) -> Result<(), Status> {
+        let service = ServiceName::parse(&errors.service).map_err(from_invalid)?;
+        let id = InstanceId::parse(&errors.instance_id).map_err(from_invalid)?;
+        let latest = self.views.latest(&service);
+
+        if self.services.contains_key(&service)
+            && let Some(present) = latest.present()
+            && let Some(instance) = present.view.instances.get(&id)
+        {
+            let group = instance.group().clone();
+            let subject = Subject {
+                instance: Some(id),
+                ..Subject::new(&present.view, Some(group)).by_rule(errors.by_rule)
+            };
+            let load = reports::convert::instance_load(errors);
+            checked.loads.push((subject, load.into()));
+        }
         Ok(())
     }
 }
 
 impl WatchedService {
     /// Starts again after another subscribe request of the caller.
-    fn begin(&mut self, request: Subscribe) {
+    fn restart(&mut self, request: Subscribe) {
         self.takes_deltas = request.takes_deltas;
         self.known_view = Some(request);
         self.sent_revision = None;
         self.subscription.notify();
     }
 
-    /// The update for the current state of the service. `None` if this replica is behind the
-    /// caller. If `is_current`, the caller has a newer view only from a replica that was not one of
-    /// the cluster.
+    /// The update that brings the caller to the current state of the service. `None` if the caller
+    /// has that state already, or a newer one.
+    ///
+    /// `is_current` says that this replica had all confirmed changes when the stream began.
     fn next_update(&mut self, service: &ServiceName, is_current: bool) -> Option<Update> {
         let published = self.subscription.latest();
         let revision = published.revision();
 
-        if let Some(known_view) = &self.known_view {
-            if revision < known_view.known_revision && !is_current {
-                return None;
-            }
-            let mut known_view = self.known_view.take()?;
-            if revision < known_view.known_revision {
-                known_view.known_revision = 0;
-            }
-            self.newest_revision = revision;
-            if published
-                .present()
-                .is_some_and(|present| has_view(present, &known_view))
+        // A caller with a higher revision usually got it from a replica that is ahead of this one,
+        // so the answer waits until this replica has caught up. A current replica does not wait:
+        // the cluster never confirmed that revision, so the caller's view must be replaced.
+        if !is_current
+            && let Some(known_view) = &self.known_view
+            && known_view.known_revision > revision
+        {
+            return None;
+        }
+
+        if let Some(known_view) = self.known_view.take() {
+            // This is the first answer since the caller subscribed.
+            if let Some(present) = published.present()
+                && has_view(present, &known_view)
             {
+                self.newest_revision = revision;
                 self.sent_revision = Some(revision);
-                let unchanged = watch_response::Kind::Unchanged(Unchanged {
+                return Some(Update::own(watch_response::Kind::Unchanged(Unchanged {
                     service: service.to_string(),
                     revision,
-                });
-                return Some(Update::own(unchanged));
+                })));
             }
-            // If the caller has another view of that revision, it detects that by the digest of the
-            // delta.
-            self.sent_revision = Some(known_view.known_revision).filter(|known| *known > 0);
+            self.sent_revision = delta_base(&known_view, revision);
         } else if self.sent_revision == Some(revision) {
-            // The caller was woken for a view that it has read already.
+            // The stream was woken for a view that it has sent already.
             return None;
         }
 
@@ -414,19 +460,33 @@ impl WatchedService {
             Some(sent_revision) if self.takes_deltas => present.delta_since(sent_revision),
             _ => None,
         };
-        Some(Update::Shared(
-            delta.unwrap_or_else(|| present.encoded().frame.clone()),
-        ))
+        let frame = delta.unwrap_or_else(|| present.encoded().frame.clone());
+        Some(Update::Shared(frame))
     }
 }
 
-/// Whether the caller has this view.
+/// The revision from which the first delta for a caller can start. `None` if the caller has no
+/// view, which it sends as revision 0, or if its view is ahead of `current_revision`.
+///
+/// The caller's view may differ from this replica's view of the same revision. That needs no check
+/// here, because the caller detects it by the digest in the delta.
+fn delta_base(known_view: &Subscribe, current_revision: u64) -> Option<u64> {
+    let known_revision = known_view.known_revision;
+    let is_usable = (1..=current_revision).contains(&known_revision);
+    is_usable.then_some(known_revision)
+}
+
+/// Whether the view that the caller knows is the same as `present`.
 fn has_view(present: &PublishedView, known_view: &Subscribe) -> bool {
-    present.view.revision.0 == known_view.known_revision
-        && match known_view.known_digest {
-            0 => present.encoded().update.checksum == known_view.known_checksum,
-            digest => present.digest() == digest,
-        }
+    if present.view.revision.0 != known_view.known_revision {
+        return false;
+    }
+
+    // A caller that has no digest of its view sends 0, and the checksum instead.
+    match known_view.known_digest {
+        0 => present.encoded().update.checksum == known_view.known_checksum,
+        digest => present.digest() == digest,
+    }
 }
 
 impl Update {
@@ -448,7 +508,7 @@ impl Update {
     }
 
     /// The decoded answer, for tests and the simulation.
-    pub fn arrived(self, possibly_stale: bool) -> Option<WatchResponse> {
+    pub fn decoded(self, possibly_stale: bool) -> Option<WatchResponse> {
         let frame = self.framed(possibly_stale);
         WatchResponse::decode(frame.slice(convert::FRAME_HEAD_BYTES..)).ok()
     }

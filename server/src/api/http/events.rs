@@ -37,7 +37,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The heartbeat is an event, because scripts in a browser do not see comments.
 const HEARTBEAT: &[u8] = b"event: heartbeat\ndata: {}\n\n";
 
-/// The time between two events of a topic is the longest of these three. So the work is bounded.
+/// The time between two events of a topic is the longest of `PERIOD_MIN`, `PERIOD_PER_TOPIC` times
+/// the topics, and `PERIOD_PER_VIEWER` times the viewers. That bounds the work per second.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 const PERIOD_PER_TOPIC: Duration = Duration::from_millis(50);
 const PERIOD_PER_VIEWER: Duration = Duration::from_millis(10);
@@ -95,7 +96,7 @@ pub(crate) async fn get(
         }),
     };
 
-    // With an error, the client can use another replica.
+    // A replica that has not caught up answers with an error, so that the client tries another.
     feeds.parts.cluster.require_caught_up()?;
     let leaving = ClientConnection::from_extensions(&extensions)?
         .leaving
@@ -144,7 +145,8 @@ impl Feeds {
 
     /// Sends the events of a topic until it has no viewer.
     async fn produce(self: Arc<Self>, topic: Topic, sender: watch::Sender<Bytes>) {
-        // With many services, a new status would delay the first page.
+        // The first event is built from the last status. With many services, collecting a new one
+        // would delay the first page.
         if let (Topic::Overview(selection), Some(status)) =
             (&topic, self.parts.monitor.last_status())
         {
@@ -153,7 +155,8 @@ impl Feeds {
 
         while let Some(period) = self.period_or_end(&topic) {
             let changes = self.parts.monitor.timeline.changes();
-            // If a panic ended this task, its viewers would see the last status as a current one.
+            // A panic is caught and sent as a problem. If it ended this task, the viewers would
+            // take the last status for a current one.
             let event = AssertUnwindSafe(self.status(&topic))
                 .catch_unwind()
                 .await
@@ -161,6 +164,7 @@ impl Feeds {
             let problem = |status| encode("problem", &HttpError::from(status).to_json());
             sender.send_replace(event.unwrap_or_else(problem));
 
+            // The wait ends early after a change by an operator or a rollout.
             for _ in 0..CHECKS_PER_PERIOD {
                 sleep(period / CHECKS_PER_PERIOD).await;
                 if self.parts.monitor.timeline.changes() != changes {
@@ -204,7 +208,8 @@ impl Feeds {
     }
 }
 
-/// Keeps the instances with problems. A service can have 20,000.
+/// Cuts the list of instances to [`INSTANCES_MAX`], because a service can have 20,000. Instances
+/// with the most errors are kept first, and among equals those that are not ready.
 fn limit_instances(described: &mut DescribeResponse) {
     if described.instances.len() > INSTANCES_MAX {
         let is_ready =
@@ -217,7 +222,8 @@ fn limit_instances(described: &mut DescribeResponse) {
 
 fn encode(name: &str, data: &impl Serialize) -> Bytes {
     let mut event = format!("event: {name}\ndata: ").into_bytes();
-    // It does not fail for messages, and writes no line break.
+    // Serializing these messages cannot fail. Compact JSON has no line break, which would end the
+    // `data` field.
     let _ = serde_json::to_writer(&mut event, data);
     event.extend(b"\n\n");
     event.into()

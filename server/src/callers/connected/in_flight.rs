@@ -6,7 +6,7 @@ use std::time::Duration;
 use trimtab_proto::internal::v1::CallsInFlight;
 use trimtab_registry::name::{GroupName, ServiceName};
 
-use crate::callers::connected::{Caller, ConnectedCallers, ConnectionId, NAMED_MAX};
+use crate::callers::connected::{Caller, ConnectedCallers, ConnectionId, NAMED_MAX, NO_SECRET};
 use crate::callers::kind::CallerKind;
 use crate::sparse_map;
 
@@ -16,16 +16,17 @@ pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
 /// The caller id of the calls that [`ConnectedCallers::set_long_calls`] got. No real caller has it.
 pub const LONG_CALLS_ID: &str = "long calls";
 
-/// Envoy exports each second, so this allows for one lost export.
+/// How long exported long calls count. Envoy exports each second, so this allows for one lost
+/// export.
 const LONG_CALLS_TTL: Duration = Duration::from_secs(3);
 
 impl ConnectedCallers {
-    /// A caller opened a stream of load reports. It does not count as a caller: its other
-    /// stream does.
+    /// A caller opened a stream of load reports. This stream does not count as a caller, because
+    /// the other stream of the same caller already does.
     pub fn connect_reporter(&self, caller_id: String, name: String) -> ConnectionId {
         let mut table = self.lock();
         let connection = table.next_connection();
-        let reporter = Caller::new(caller_id, 0, name, CallerKind::client());
+        let reporter = Caller::new(caller_id, NO_SECRET, name, CallerKind::client());
         table.reporters.insert(connection, reporter);
         connection
     }
@@ -72,8 +73,8 @@ impl ConnectedCallers {
         }
     }
 
-    /// Records the calls that were open at an Envoy for a second or more. Its load reports miss
-    /// those of a cluster or an endpoint that it has replaced.
+    /// Records the calls that were open at an Envoy for a second or more. The load reports of an
+    /// Envoy miss the calls to a cluster or an endpoint that it has replaced.
     pub fn set_long_calls(&self, now: Duration, calls: CallsByGroup) {
         let services = &mut self.lock().long_calls;
         services.retain(|_, groups| {
@@ -100,7 +101,7 @@ impl ConnectedCallers {
         let callers = table
             .calling
             .range(first..)
-            .take_while(|(called, _)| called == service);
+            .take_while(|(called_service, _)| called_service == service);
 
         let mut named = Vec::new();
         let mut others: BTreeMap<&GroupName, u64> = BTreeMap::new();
@@ -113,7 +114,9 @@ impl ConnectedCallers {
         };
         for caller in callers.filter_map(|(_, connection)| table.caller(*connection)) {
             let groups = caller.in_flight.iter();
-            for ((_, group), calls) in groups.filter(|((called, _), _)| called == service) {
+            for ((_, group), calls) in
+                groups.filter(|((called_service, _), _)| called_service == service)
+            {
                 if named.len() < NAMED_MAX {
                     named.push(entry(&caller.id, &caller.name, group, *calls));
                 } else {

@@ -2,7 +2,7 @@
 //! service (pure).
 //!
 //! The group with most answers is the baseline, so a canary cannot set its own limit. The client
-//! crate decides that by itself, with similar rules.
+//! crate decides by itself whether a call hangs, with similar rules.
 //!
 //! An Envoy reports a waiting call at each of `WAITS_SECONDS`, and each report can reach another
 //! replica. The call counts once only if all replicas use the same limit. So they exchange the
@@ -68,8 +68,8 @@ impl HangLimits {
 
     /// The wait at which an open call counts as failed.
     pub(crate) fn limit(&self, service: &ServiceName) -> Duration {
-        let own = self.services.get(service).and_then(Waits::limit);
-        let highest = own.max(self.peer_limits.get(service.as_str()).copied());
+        let learned = self.services.get(service).and_then(Waits::limit);
+        let highest = learned.max(self.peer_limits.get(service.as_str()).copied());
         Duration::from_secs(highest.unwrap_or_else(|| limit_above(LONG_POLL)))
     }
 
@@ -135,6 +135,7 @@ impl Waits {
         let longest = self.baseline()?.recent.quantile(1.0)?;
         let highest_bound = BOUNDS_US.last().copied().map(Duration::from_micros);
 
+        // An answer in the highest bucket can have taken any time, so no wait is far longer.
         let limit = if Some(longest) >= highest_bound {
             NO_LIMIT
         } else if self.has_long_polls() {
@@ -155,8 +156,9 @@ impl Waits {
         wait >= CANCELLED_MIN.max(quantile(0.5) * FAR).max(quantile(0.99))
     }
 
-    /// Late in a rollout the canary has most answers. Its calls that hang look like long polls, but
-    /// the other groups have no such calls.
+    /// Whether the baseline and all groups with enough answers have long polls. The baseline alone
+    /// is not enough: late in a rollout it is the canary, whose hanging calls look like long polls.
+    /// The other groups have no such calls.
     fn has_long_polls(&self) -> bool {
         let groups = self
             .0

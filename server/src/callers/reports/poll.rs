@@ -10,9 +10,9 @@ use trimtab_registry::name::ServiceName;
 use crate::callers::Callers;
 
 impl Callers {
-    /// The totals of these services. Without `services`: those of all groups with a recent call.
-    /// That poll also exchanges the limits for calls that hang.
-    /// Each replica must answer each request `within` this time.
+    /// The totals of these services. Without `services`, returns the totals of all groups with a
+    /// recent call, and also exchanges the limits for calls that hang. Each replica must answer
+    /// each request `within` this time.
     pub(crate) async fn poll_load(
         &self,
         services: Option<&[ServiceName]>,
@@ -27,11 +27,11 @@ impl Callers {
         let mut poll = Poll::default();
         for page in pages {
             let now = self.cluster.started.elapsed();
-            let own = match services {
+            let local = match services {
                 Some(_) => self.reports.totals(now, page, table),
                 None => self.reports.active_groups(now),
             };
-            poll.add(self.cluster.id, Some(own));
+            poll.add(self.cluster.id, Some(local));
 
             let request = LoadRequest {
                 services: page.iter().map(ToString::to_string).collect(),
@@ -57,8 +57,8 @@ impl Callers {
     pub(crate) async fn poll_dependencies(&self, within: Duration) -> Poll {
         let cluster = &self.cluster;
         let mut poll = Poll::default();
-        let own = self.reports.all_dependencies(cluster.started.elapsed());
-        poll.add(cluster.id, Some(own));
+        let local = self.reports.all_dependencies(cluster.started.elapsed());
+        poll.add(cluster.id, Some(local));
 
         let request = LoadRequest {
             all_dependencies: true,

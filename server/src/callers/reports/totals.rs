@@ -43,7 +43,8 @@ pub struct Subject {
     /// Whether the calls named their group or matched a rule, instead of following the weights.
     pub is_by_name: bool,
     pub called: Called,
-    /// If set, the load has only the calls to this instance. The load of its group has them too.
+    /// If set, the load has only the calls to this instance. The load of its group includes these
+    /// calls too.
     pub instance: Option<InstanceId>,
 }
 
@@ -51,7 +52,8 @@ pub struct Subject {
 #[derive(Debug, Default)]
 pub struct Reported {
     pub load: Load,
-    /// The same calls by method and status. Only for a group, and only from some callers.
+    /// The same calls by method and status. Only the load of a group has a table, and only some
+    /// callers send one.
     pub table: Table,
     pub samples: Samples,
 }
@@ -66,18 +68,21 @@ struct ServiceTotals {
 #[derive(Debug, Default)]
 struct Totals {
     groups: HashMap<Called, Series>,
-    /// Callers may name no instance for a successful call.
+    /// The calls to single instances. They can be incomplete, because a caller need not name the
+    /// instance of a successful call.
     instances: HashMap<(Called, InstanceId), Series>,
     /// The calls of each identity from its first fault on, without latencies.
     identities: HashMap<String, HashMap<Called, Series>>,
-    /// Only on the leader, during a rollout.
+    /// The calls that a rollout has scraped from the metrics of instances. Only the leader has
+    /// them.
     scraped: HashMap<Called, Series>,
 }
 
 // === impl Subject ===
 
 impl Subject {
-    /// Calls that were made with this view. Those to `GROUP.SERVICE` count for the service.
+    /// The subject of calls that were made with this view. Calls to `GROUP.SERVICE` count for the
+    /// service.
     pub fn new(view: &ServiceView, called: Called) -> Subject {
         Subject {
             service: view.group_of.as_ref().unwrap_or(&view.service).clone(),
@@ -122,7 +127,7 @@ impl Default for Reports {
 
 impl Reports {
     /// Adds the loads of a report. Each subject must exist, which limits the memory. `identity` is
-    /// that of the caller.
+    /// the identity of the caller.
     pub fn report(
         &self,
         now: Duration,
@@ -133,13 +138,16 @@ impl Reports {
             .into_iter()
             .map(|(subject, calls)| (subject, calls.into()))
             .collect();
+        // The instances of a drained group are expected to be unreachable, so such calls do not
+        // count as unreachable.
         for (subject, Reported { load, .. }) in &mut loads {
             if load.unreachable > 0 && self.is_drained(now, subject) {
                 load.unreachable = 0;
             }
         }
 
-        // Faults come first, so that the other calls of the report count for the identity too.
+        // An identity is counted only from its first fault on. The loads with faults come first, so
+        // that the other loads of the same report count for the identity too.
         loads.sort_by_cached_key(|(_, reported)| Reverse(reported.load.faults()));
 
         let mut services = self.services.lock();
@@ -155,7 +163,8 @@ impl Reports {
             let totals = match (subject.is_by_name, &subject.called) {
                 (false, _) => &mut service.by_weight,
                 (true, Some(_)) => &mut service.by_name,
-                // A group without instances does not make the service fail.
+                // These calls asked for a group that has no instance. That does not mean that the
+                // service fails, so they are not counted.
                 (true, None) => continue,
             };
 
@@ -194,10 +203,10 @@ impl Reports {
     pub(crate) fn add_dependencies<'a>(
         &self,
         now: Duration,
-        all: impl Iterator<Item = (&'a Source, &'a ServiceName, Calls)>,
+        loads: impl Iterator<Item = (&'a Source, &'a ServiceName, Calls)>,
     ) {
         let mut dependencies = self.dependencies.lock();
-        for (source, service, calls) in all {
+        for (source, service, calls) in loads {
             dependencies.add(now, source, service, calls);
         }
     }
@@ -225,8 +234,9 @@ impl Reports {
         found.is_some_and(|(groups, group)| groups.contains(now, group))
     }
 
-    /// Records which groups of a service are drained. `is_served`: each group with weight has a
-    /// ready instance. Then no drain begins, which saves counting the instances.
+    /// Records which groups of a service are drained. `is_served` says whether each group with
+    /// weight has a ready instance. In that case no drain begins, which saves counting the
+    /// instances.
     pub fn update_drains(&self, now: Duration, service: &Service, is_served: bool) {
         let mut drained = self.drained.lock();
         let mut groups = match drained.remove(service.name()) {
@@ -306,14 +316,16 @@ impl Reports {
         response
     }
 
-    /// Leaves out the services without rows.
+    /// Builds a response with the `rows` of each of these services. A service without rows is left
+    /// out.
     fn response(
         &self,
         names: &[ServiceName],
         rows: impl Fn(&Totals) -> Vec<LoadTotals>,
     ) -> LoadResponse {
         let services = names.iter().filter_map(|name| {
-            // One service at a time, because the Raft thread takes this lock.
+            // The lock is taken for one service at a time. The Raft thread takes it too, and must
+            // not wait for the whole response.
             let services = self.services.lock();
             let service = services.get(name)?;
             let by_weight = rows(&service.by_weight);
@@ -424,7 +436,8 @@ impl Totals {
             .chain(self.scraped_messages(now))
     }
 
-    /// Alarms need them to tell a faulty instance from a bad release.
+    /// The totals of the active instances in groups with a recent fault. Alarms need these totals
+    /// to tell a faulty instance from a bad release.
     fn instances_of_faulty_groups(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {
         self.instances
             .iter()
@@ -458,7 +471,7 @@ fn group_message(now: Duration, called: &Called, series: &Series) -> LoadTotals 
     }
 }
 
-/// Makes room for one more key: forgets the one with the lowest rank.
+/// Makes room for one more key. If the map is full, the entry with the lowest rank is removed.
 fn make_room<K: Clone + Eq + Hash, V, R: Ord>(counts: &mut HashMap<K, V>, rank: impl Fn(&V) -> R) {
     if counts.len() < FAILING_MAX {
         return;

@@ -15,26 +15,27 @@ pub struct Step {
     pub from: u64,
     /// Revision of the new view.
     pub to: u64,
-    /// The weights, or the order of their buckets.
+    /// Whether the weights or the order of their buckets changed.
     pub weights: bool,
     pub rules: bool,
     pub policy: bool,
     pub route_revision: bool,
-    /// The revision of the last reuse of an address.
+    /// Whether the revision of the last reuse of an address changed.
     pub address_reuse: bool,
     pub canary: bool,
     /// Groups that were added or removed, or whose state changed.
     pub groups: BTreeSet<GroupName>,
     /// Instances that were added, removed or changed.
     pub instances: BTreeMap<InstanceId, Extent>,
-    /// Whether no command waits for its acks: only instances joined or changed, by themselves.
+    /// Whether no command waits for the acks of this step. That is so if instances only joined or
+    /// changed by themselves.
     pub is_routine: bool,
 }
 
 /// How much of an instance changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Extent {
-    /// Its status alone.
+    /// Only the status of the instance changed.
     Status,
     /// More than the status, or the instance was added or removed.
     Whole,
@@ -90,7 +91,8 @@ impl Step {
     }
 }
 
-/// Commands wait for callers after a removal, a drain, and an operator's change of an instance.
+/// Whether no command waits for this change of an instance. Commands wait for callers after a
+/// removal, a drain, and an operator's change of an instance.
 fn is_routine(before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> bool {
     let set_by_operator =
         |instance: &Instance| (instance.force_drained, instance.capacity_override);
@@ -111,7 +113,8 @@ fn changed_groups(old: &ServiceView, new: &ServiceView) -> BTreeSet<GroupName> {
     changed.map(|(name, _)| name.clone()).collect()
 }
 
-/// The instances that changed. Both lists are sorted by id.
+/// The instances that changed. Both lists are sorted by id, so one pass over both finds the
+/// differences.
 fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<InstanceId, Extent> {
     let mut changed = BTreeMap::new();
     let mut olds = old.iter().peekable();
@@ -129,9 +132,11 @@ fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<I
                 olds.next();
                 (extent, news.next())
             }
+            // The old instance has no counterpart in the new list, so it was removed.
             (Some(before), after) if after.is_none_or(|after| before.id() < after.id()) => {
                 (Some(Extent::Whole), olds.next())
             }
+            // The new instance has no counterpart in the old list, so it was added.
             _ => (Some(Extent::Whole), news.next()),
         };
         if let (Some(extent), Some(instance)) = (extent, instance) {

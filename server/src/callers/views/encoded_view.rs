@@ -13,9 +13,9 @@ use crate::callers::views::delta::Step;
 use crate::callers::views::encode::{self, Encoded};
 use crate::long_work;
 
-/// Number of steps that a view may always keep. A large view keeps as many as they may name
-/// instances: it changes more often, and costs more to send. A caller that is further behind gets
-/// the whole view.
+/// Number of steps that a view may always keep. A large view changes more often and costs more to
+/// send, so it may keep more: one step for each instance that its steps may name. A caller that is
+/// further behind gets the whole view.
 const STEPS_MIN: usize = 64;
 
 /// The steps name at most 1 / `STEPS_PART_OF_VIEW` of the instances of a view. With more, a delta
@@ -25,8 +25,8 @@ const STEPS_PART_OF_VIEW: usize = 2;
 /// The steps may always name this number of instances, also in a small view.
 const STEP_INSTANCES_MIN: usize = 16;
 
-/// Size of the encoded deltas of a view, in bytes, from which no more are encoded. Other callers
-/// get the whole view.
+/// When the encoded deltas of a view have this size in bytes, no more are encoded. A caller that
+/// needs another delta gets the whole view.
 const DELTAS_BYTES_MAX: usize = 8 << 20;
 
 /// The number of instances from which a view takes milliseconds to encode.
@@ -105,17 +105,21 @@ impl PublishedView {
         published
     }
 
-    /// `other` is a view of the same service, or of one of its groups.
+    /// Makes this view use the encoder locks of `other`, which is a view of the same service, or of
+    /// one of its groups.
     pub(crate) fn share_encoder(&mut self, other: Option<&PublishedView>) {
         if let Some(other) = other {
             self.encoder = Arc::clone(&other.encoder);
         }
     }
 
+    /// Takes over the steps of `before`, adds the step to this view, and drops the oldest steps
+    /// that exceed the limits.
     fn follow(&mut self, before: &PublishedView) {
         let step = Step::between(&before.view, &self.view);
 
-        // If no caller has needed the digest yet, it is not computed here either.
+        // The digest is a sum, so only the part that the step changes is replaced. If no caller has
+        // needed the digest of `before`, the new digest is not computed here either.
         if let Some(digest) = before.digest.get() {
             let digest = digest
                 .wrapping_sub(before.digest_part(&step))

@@ -50,14 +50,14 @@ pub struct CoveredGroup<'a> {
     /// The level at which the group carries calls. [`Level::Nothing`] if it never does: it was
     /// rolled back, or the policy forbids its level.
     pub level: Level,
-    /// Its part of the calls, relative to the other groups. The sum of all is
-    /// 0 only at [`Level::Nothing`].
+    /// The group's part of the calls, relative to the other groups. The sum of all weights is 0
+    /// only at [`Level::Nothing`].
     pub weight: u32,
-    /// Its instances that take calls, sorted by id.
+    /// The instances of the group that take calls, sorted by id.
     pub members: Vec<&'a Arc<Instance>>,
-    /// Capacity of its READY instances.
+    /// Capacity of the group's READY instances.
     pub ready_capacity: u64,
-    /// Capacity of its READY and SUSPECT instances.
+    /// Capacity of the group's READY and SUSPECT instances.
     pub capacity: u64,
 }
 
@@ -82,6 +82,8 @@ impl Coverage<'_> {
             }
         }
 
+        // SUSPECT instances count as alive if no level has a READY instance, or if so many are
+        // SUSPECT that they have probably only lost their connection to the registry.
         let ready = first_level(&groups, |group| group.ready_capacity);
         let known = first_level(&groups, |group| group.capacity);
         let trusts_suspect = ready == Level::Nothing || are_suspect_alive(&groups, known);
@@ -147,20 +149,20 @@ impl<'a> CoveredGroup<'a> {
 
 /// The first level at which a group has any capacity.
 fn first_level(groups: &[CoveredGroup<'_>], capacity: impl Fn(&CoveredGroup<'_>) -> u64) -> Level {
-    let able = groups.iter().filter(|group| capacity(group) > 0);
-    Destination::among(able.map(|group| (group, group.level))).level
+    let with_capacity = groups.iter().filter(|group| capacity(group) > 0);
+    Destination::among(with_capacity.map(|group| (group, group.level))).level
 }
 
 /// Whether most instances of a level are SUSPECT, probably because they lost their connection to
 /// the registry.
 fn are_suspect_alive(groups: &[CoveredGroup<'_>], level: Level) -> bool {
-    let of_level = || groups.iter().filter(|group| group.level == level);
-    let members = of_level().flat_map(|group| &group.members);
+    let groups_at_level = || groups.iter().filter(|group| group.level == level);
+    let members = groups_at_level().flat_map(|group| &group.members);
     let suspect = members
         .filter(|instance| instance.status() == Status::Suspect)
         .count();
-    let ready: u64 = of_level().map(|group| group.ready_capacity).sum();
-    let capacity: u64 = of_level().map(|group| group.capacity).sum();
+    let ready: u64 = groups_at_level().map(|group| group.ready_capacity).sum();
+    let capacity: u64 = groups_at_level().map(|group| group.capacity).sum();
     suspect >= ALIVE_MIN && ready * 2 < capacity
 }
 

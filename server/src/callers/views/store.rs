@@ -31,12 +31,12 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Views {
     services: DashMap<ServiceName, Arc<WatchedService>>,
     revision: AtomicU64,
-    /// Services whose callers are being woken. Each is in the list once.
+    /// Services whose callers are being woken. No service is in the queue twice.
     to_wake: Mutex<VecDeque<Arc<WatchedService>>>,
     has_to_wake: Notify,
     /// Changes when a service begins, ends, or allows other namespaces.
     service_list: watch::Sender<u64>,
-    /// The namespaces that each service allows. No list is empty.
+    /// The namespaces that each service allows. A service that allows none has no entry.
     namespaces: DashMap<ServiceName, Vec<SourceNamespace>>,
 }
 
@@ -45,9 +45,10 @@ pub struct Views {
 struct WatchedService {
     latest: RwLock<Arc<Published>>,
     listeners: Mutex<Listeners>,
-    /// If this is the name of a group: the number of changes of its service.
+    /// For the name of a group, the number of times that the service of the group has changed.
     group_changes: AtomicU64,
-    /// Number of these changes that `latest` has.
+    /// The value of `group_changes` when `latest` was computed. If `group_changes` is higher,
+    /// `latest` is outdated.
     computed_changes: AtomicU64,
     /// Held while the view of a group is computed.
     computing: Mutex<()>,
@@ -147,6 +148,8 @@ impl Views {
             let _computing = watched.computing.lock();
             let changes = watched.group_changes.load(Ordering::Acquire);
             let before = watched.latest();
+            // Another reader may have computed the view while this one waited for the lock. And if
+            // a service has this name by now, a group must not replace its view.
             if watched.is_outdated() && !before.is_service() {
                 let callers = watched.listeners().len();
                 watched.advance(self.group_or_absent(name, before.present(), callers));
@@ -207,7 +210,8 @@ impl Views {
         notifier: &Arc<Notifier>,
     ) -> Subscription {
         let listener = Arc::new(Listener::new(service, notifier));
-        // It may be the name of a group.
+        // An unknown name may be the name of a group. The new entry starts with one pending change,
+        // so that the first read computes the view of that group.
         let unknown = || WatchedService::new(1);
 
         // The listener is added while the entry is locked, so that `forget` does not remove the
@@ -226,6 +230,8 @@ impl Views {
         }
     }
 
+    /// Publishes the views of the `changed` services, and marks the watched views of their groups
+    /// as outdated.
     pub fn publish<'a>(
         &self,
         registry: &Registry,
@@ -240,6 +246,7 @@ impl Views {
                 Some(view) => self.put(service, view),
                 None => {
                     self.end(service, revision);
+                    // No service has this name, but a group may have it as `GROUP.SERVICE`.
                     groups.push(service.clone());
                 }
             }
@@ -264,7 +271,8 @@ impl Views {
             .is_some_and(|allowed| allowed.contains(namespace))
     }
 
-    /// Publishes the namespaces of all services. An operator's decision about one changes no view.
+    /// Publishes the namespaces of all services. Allowing or denying a namespace changes no view,
+    /// so [`Views::publish`] would not notice it.
     pub fn publish_namespaces(&self, registry: &Registry) {
         for (service, allowed) in registry.allowed() {
             self.set_namespaces(service, allowed);
@@ -367,10 +375,11 @@ impl Views {
                 .send_modify(|count| *count = count.wrapping_add(1));
         }
 
-        // A large view is dropped without a lock.
+        // Freeing a large view takes time, so the old view is dropped after all locks are released.
         drop(before);
     }
 
+    /// Queues the callers of a name to be woken, unless the name is in the queue already.
     fn wake(&self, watched: Arc<WatchedService>) {
         let has_begun = watched.listeners().changed();
         if has_begun {
@@ -387,8 +396,9 @@ impl Views {
     }
 }
 
-/// Continues after the tasks that are ready now. `yield_now` may continue earlier, and then the run
-/// queue would grow to all callers.
+/// Continues after the tasks that are ready now. `yield_now` may continue before them. Then the
+/// next batch would be woken too early, and the run queue would grow until it has the tasks of all
+/// callers.
 async fn requeue() {
     let mut has_waited = false;
     poll_fn(|context| {
@@ -430,7 +440,8 @@ impl WatchedService {
         mem::replace(&mut *latest, Arc::new(published))
     }
 
-    /// Replaces an older view of a group. The name may be that of a service by now.
+    /// Replaces an older view of a group. Does nothing if a service has taken the name in the
+    /// meantime.
     fn advance(&self, published: Published) {
         let mut latest = self.latest.write();
         if latest.revision() < published.revision() && !latest.is_service() {
@@ -448,7 +459,8 @@ impl WatchedService {
 impl Subscription {
     /// The latest view. The notifier is notified when it changes.
     pub fn latest(&self) -> Arc<Published> {
-        // In this order, so that a change in between notifies again.
+        // The listener is rearmed before the view is read. In the other order, a change between the
+        // two steps would be neither read nor notified.
         self.listener.rearm();
         self.views.read(&self.listener.service, &self.watched)
     }

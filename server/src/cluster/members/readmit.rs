@@ -15,7 +15,8 @@ use crate::raft::conf_change::{Change, ChangeError};
 use crate::raft::error::ProposeError;
 use crate::raft::membership::{Member, Membership};
 
-/// Runs on the leader.
+/// Removes the member with the lost disk, and adds the waiting replica as a learner. Runs on the
+/// leader.
 pub(super) async fn readmit(
     cluster: Arc<Cluster>,
     request: ReadmitReplicaRequest,
@@ -27,7 +28,8 @@ pub(super) async fn readmit(
 
     let mut steps = Vec::new();
     if !runs_with(&cluster, id, old_disk).await {
-        // Nothing is removed before the replica is known to wait.
+        // The old member is removed only after the replica with the new data directory has
+        // answered. So a mistaken request does not remove a member that is merely down.
         let member = find_waiting(&cluster, &known.membership, &request).await?;
         let lost_disk = old_disk.filter(|disk_id| *disk_id != member.disk_id);
         if let Some(disk_id) = lost_disk {
@@ -71,7 +73,8 @@ async fn find_waiting(
     let address = match (cluster.peers.address(id), known.former_address(id)) {
         _ if !request.address.is_empty() => request.address.clone(),
         (Some(address), _) => address,
-        // The configuration is newer than the log.
+        // The configured address comes first, because the replica may have moved since the log
+        // recorded its address.
         (None, Some(former)) => cluster
             .peers
             .configured_address(id)

@@ -24,17 +24,18 @@ const EXAMINED_MAX: usize = 16_384;
 /// delays all other changes.
 pub(super) const LEASES_PER_COMMAND_MAX: usize = 512;
 
-/// The leases of all instances. Each replica has them, as each may become the leader. Only the
-/// leader proposes expiries.
+/// The leases of all instances. Each replica keeps all leases, because any replica may become the
+/// leader. Only the leader proposes expiries.
 #[derive(Debug, Default)]
 pub struct Leases {
     settings: LeaseSettings,
     /// The term in which this replica leads.
     leading: Option<u64>,
     leader_term: LeaderTerm,
-    /// All leases with the time of their next check. A keepalive does not move that time: the check
-    /// does.
+    /// All leases with the time of their next check. A regular keepalive does not move that time.
+    /// The check itself finds that the lease was renewed, and schedules the next check.
     pub(super) leases: LeaseTable,
+    /// Number of leases that are SUSPECT in the applied state.
     suspects: usize,
     /// Leases of instances whose address another process registered later.
     reused: BTreeSet<LeaseKey>,
@@ -65,8 +66,8 @@ impl Leases {
         self.leases.is_empty()
     }
 
-    /// Applies an event of the log. It must be called before the proposer gets its answer: an
-    /// instance may send a keepalive as soon as it knows its lease.
+    /// Applies an event of the log. This method must be called before the proposer gets its answer:
+    /// an instance may send a keepalive as soon as it knows its lease.
     pub fn observe(&mut self, now: LeaseTime, event: &Event) {
         match event {
             Event::LeaseGranted {
@@ -139,8 +140,8 @@ impl Leases {
         }
     }
 
-    /// Leases of instances whose address another process registered later. They need a keepalive
-    /// soon, also after each change of the leader.
+    /// Leases of instances whose address another process registered later. These leases need a
+    /// keepalive soon, also after each change of the leader.
     pub fn with_reused_address(&self) -> &BTreeSet<LeaseKey> {
         &self.reused
     }
@@ -150,16 +151,20 @@ impl Leases {
         self.leading = None;
         self.leader_term.number += 1;
         for service in std::mem::take(&mut self.unsettled) {
-            let due = self.stats.get_mut(&service).map(ExpiryStats::reset);
-            for key in due.into_iter().flatten() {
-                // If this replica leads again, it checks this lease first.
+            let Some(stats) = self.stats.get_mut(&service) else {
+                continue;
+            };
+            for key in stats.reset() {
+                // A due lease has no scheduled check. It gets the earliest possible time, so that
+                // this replica checks it first if it leads again.
                 self.leases.check_at(&key, LeaseTime::default());
             }
         }
     }
 
-    /// Renews leases whose keepalives came through replica `via`. Returns those that do not exist.
-    /// Only the leader has surely applied every acknowledged registration.
+    /// Renews leases whose keepalives came through replica `via`. Returns the keys of the leases
+    /// that do not exist. That result is reliable only on the leader, because a follower may not
+    /// have applied every acknowledged registration yet.
     pub fn renew(&mut self, now: LeaseTime, via: u64, keys: &[LeaseKey]) -> Vec<LeaseKey> {
         let mut lost = Vec::new();
         for key in keys {
@@ -167,6 +172,8 @@ impl Leases {
                 lost.push(key.clone());
                 continue;
             };
+            // Most keepalives change only the time of the last keepalive, so they skip the update
+            // of the statistics.
             if lease.is_steady(self.leader_term, via) {
                 lease.renew(now, via);
                 continue;
@@ -174,6 +181,8 @@ impl Leases {
 
             let was_silent = lease.is_silent();
             self.update(key, |lease| lease.renew(now, via));
+            // A silent lease may have to be revived, which must not wait for its next scheduled
+            // check.
             if was_silent {
                 self.leases.check_at(key, now);
             }
@@ -189,8 +198,8 @@ impl Leases {
         }
     }
 
-    /// The next command to propose, if there is one. Call it again soon: one command has a limited
-    /// size.
+    /// The next command to propose, if there is one. Call this method again soon, because the size
+    /// of a command is limited and more changes may be waiting.
     ///
     /// A lease in a proposed command is not checked again until an event reports the result, or
     /// until `retry` has passed.
@@ -229,6 +238,8 @@ impl Leases {
         self.reused.insert(key);
     }
 
+    /// Sets the deadline `by` for the next keepalive of a lease. If the next check of the lease is
+    /// later than that deadline, the check is moved to the deadline.
     fn must_renew(&mut self, key: &LeaseKey, by: LeaseTime, via: Option<u64>) {
         let mut is_sooner = false;
         self.update(key, |lease| {
@@ -314,6 +325,8 @@ impl Leases {
         }
     }
 
+    /// Checks the leases whose time has come. Adds suspicions and revivals to `changes`, and marks
+    /// expired leases as due for removal.
     fn check_due(&mut self, now: LeaseTime, changes: &mut ExpireLeases) {
         for _ in 0..EXAMINED_MAX {
             if changes.len() >= LEASES_PER_COMMAND_MAX {
@@ -323,7 +336,8 @@ impl Leases {
                 return;
             };
 
-            // The empty change moves the lease into the current leader term.
+            // `update` moves a lease into the current leader term, even with an empty change.
+            // Otherwise a new leader would judge the lease by a keepalive from before its term.
             self.update(&key, |_| {});
             let Some(lease) = self.leases.get(&key) else {
                 continue;
@@ -343,6 +357,8 @@ impl Leases {
         }
     }
 
+    /// Adds the due leases to `changes`, as far as mass-expiry protection and the size of a command
+    /// allow.
     fn expire_due(&mut self, now: LeaseTime, changes: &mut ExpireLeases) {
         let unsettled: Vec<ServiceName> = self.unsettled.iter().cloned().collect();
         for service in unsettled {
@@ -381,9 +397,9 @@ impl Leases {
     }
 
     /// Records that a change of a lease was proposed. An event will report the result.
-    fn await_answer(&mut self, now: LeaseTime, key: &LeaseKey, note: impl FnOnce(&mut Lease)) {
+    fn await_answer(&mut self, now: LeaseTime, key: &LeaseKey, mark: impl FnOnce(&mut Lease)) {
         self.leases.check_at(key, now.after(self.settings.retry));
-        self.update(key, note);
+        self.update(key, mark);
     }
 }
 

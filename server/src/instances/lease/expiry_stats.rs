@@ -13,10 +13,10 @@ use crate::instances::lease::mass_expiry_guard::{MassExpiry, Scope, Tally};
 /// How a lease is counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Counted {
-    /// The failure domain in which it counts. `None` if its removal is expected, or already
+    /// The failure domain in which the lease counts. `None` if its removal is expected, or already
     /// proposed.
     pub(crate) domain: Option<FailureDomain>,
-    /// Whether its keepalives stopped.
+    /// Whether the keepalives of the lease have stopped.
     pub(crate) silent: bool,
 }
 
@@ -33,9 +33,10 @@ pub(crate) struct FailureDomain {
 pub(crate) struct KeepaliveSource(u64);
 
 impl KeepaliveSource {
-    /// Registered in this leader term, without a keepalive yet. No replica has the id 0.
+    /// The lease was granted in this leader term, and has had no keepalive yet. The value is free,
+    /// because no replica has the id 0.
     pub(crate) const NONE_YET: Self = Self(0);
-    /// No keepalive in this leader term.
+    /// The lease is from an earlier leader term, and has had no keepalive in this one.
     pub(crate) const NONE_IN_TERM: Self = Self(u64::MAX);
 
     pub(crate) fn through(replica: u64) -> Self {
@@ -53,6 +54,8 @@ impl FailureDomain {
         self.scopes().any(|other| other == *scope)
     }
 
+    /// The scopes in which the leases of this domain count: the service, the zone if there is one,
+    /// and the source of the keepalives if it is known.
     fn scopes(&self) -> impl Iterator<Item = Scope> {
         let by_replica = match self.source {
             KeepaliveSource::NONE_IN_TERM => Some(Scope::NoKeepaliveInTerm),
@@ -254,20 +257,20 @@ impl ExpiryStats {
             return;
         }
 
-        let waiting: BTreeSet<Scope> = self
+        let with_due_leases: BTreeSet<Scope> = self
             .due
             .keys()
             .flatten()
             .flat_map(FailureDomain::scopes)
             .collect();
         let protected = self.protections.keys().cloned();
-        let scopes: BTreeSet<Scope> = protected.chain(waiting.iter().cloned()).collect();
+        let scopes: BTreeSet<Scope> = protected.chain(with_due_leases.iter().cloned()).collect();
 
         let service = self.tally(&Scope::Service);
         for scope in scopes {
             let tally = self.tally(&scope);
             let is_mass_loss = tally.is_mass_loss(&scope, service, settings);
-            let has_due_leases = waiting.contains(&scope);
+            let has_due_leases = with_due_leases.contains(&scope);
 
             let Some(protection) = self.protections.get_mut(&scope) else {
                 if is_mass_loss && has_due_leases {
@@ -283,14 +286,16 @@ impl ExpiryStats {
             let has_timed_out = protection.times_out_at(settings) <= now;
             if is_mass_loss {
                 protection.recovered_at = None;
-                // A protection that timed out stays, so that the same loss does not start another
-                // one.
+                // A protection without due leases delays nothing, so it ends. But a protection that
+                // has timed out stays, so that the same loss does not start another one.
                 if !has_due_leases && !has_timed_out {
                     self.protections.remove(&scope);
                 }
                 continue;
             }
 
+            // The loss is below the limits again. The protection stays for the longest TTL, so that
+            // the remaining instances have time to send a keepalive.
             let recovered_at = *protection.recovered_at.get_or_insert(now);
             if has_timed_out || !has_due_leases || recovered_at.after(self.longest_ttl) <= now {
                 self.protections.remove(&scope);
@@ -298,7 +303,8 @@ impl ExpiryStats {
         }
     }
 
-    /// Lists the active protections. One is left out if earlier ones have all its delayed leases.
+    /// Lists the active protections. A protection is left out if all the leases that it delays are
+    /// already listed under earlier protections.
     pub(crate) fn mass_expiries(
         &self,
         service: &ServiceName,

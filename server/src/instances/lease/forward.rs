@@ -55,17 +55,24 @@ pub fn forwarder() -> (ForwardSender, Forwarder) {
 struct Batch {
     renewed: Vec<LeaseKey>,
     broken: Vec<LeaseKey>,
-    waiting: Vec<(Vec<LeaseKey>, oneshot::Sender<Vec<LeaseKey>>)>,
+    waiting: Vec<WaitingStream>,
+}
+
+/// A stream that waits to learn which of its leases are lost.
+#[derive(Debug)]
+struct WaitingStream {
+    leases: Vec<LeaseKey>,
+    answer: oneshot::Sender<Vec<LeaseKey>>,
 }
 
 impl Batch {
     fn add(&mut self, forwarded: Forwarded) {
         match forwarded {
-            // The stream has ended.
+            // The stream has ended, so nobody waits for the answer, and its keepalives are dropped.
             Forwarded::Renewed(_, answer) if answer.is_closed() => {}
             Forwarded::Renewed(leases, answer) => {
                 self.renewed.extend(leases.iter().cloned());
-                self.waiting.push((leases, answer));
+                self.waiting.push(WaitingStream { leases, answer });
             }
             Forwarded::Broken(leases) => self.broken.extend(leases),
         }
@@ -77,12 +84,12 @@ impl Batch {
 
     fn answer(self, lost: &[LeaseKey]) {
         let lost: HashSet<&LeaseKey> = lost.iter().collect();
-        for (leases, answer) in self.waiting {
+        for WaitingStream { leases, answer } in self.waiting {
             let lost_of_stream = leases
                 .into_iter()
                 .filter(|lease| lost.contains(lease))
                 .collect();
-            // The stream may have ended.
+            // Sending fails only if the stream has ended, and then nobody needs the answer.
             let _ = answer.send(lost_of_stream);
         }
     }
@@ -105,11 +112,11 @@ impl Forwarder {
         let mut batch = Batch::default();
         batch.add(first);
 
-        let gathered = tokio::time::sleep(GATHER_TIME);
-        tokio::pin!(gathered);
+        let deadline = tokio::time::sleep(GATHER_TIME);
+        tokio::pin!(deadline);
         while !batch.is_full() {
             tokio::select! {
-                () = &mut gathered => break,
+                () = &mut deadline => break,
                 forwarded = self.0.recv() => match forwarded {
                     Some(forwarded) => batch.add(forwarded),
                     None => break,
@@ -181,7 +188,8 @@ impl Leadership {
 async fn changed_from(known: Leadership, status: &mut watch::Receiver<ConsensusStatus>) {
     let changed = status.wait_for(|status| Leadership::new(status) != known);
     if changed.await.is_err() {
-        // Consensus has ended: nothing changes any more.
+        // Consensus has ended, so the leadership never changes again. Returning would make the loop
+        // in `deliver` spin.
         std::future::pending().await
     }
 }

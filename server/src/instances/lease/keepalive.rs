@@ -45,11 +45,14 @@ pub struct KeepaliveStreams {
     routed: watch::Sender<u64>,
 }
 
-/// The stream of each lease, and the instances that have to retire.
+/// The stream that renews each lease, and the instances that have to retire.
 #[derive(Debug, Default)]
 struct Streams {
-    next: u64,
+    /// The id of the stream that was opened last.
+    last_id: u64,
+    /// Number of open streams.
     open: usize,
+    /// The stream on which the keepalives of each lease come.
     holders: HashMap<LeaseKey, StreamId>,
     retiring: HashSet<LeaseKey>,
     draining: Draining,
@@ -75,12 +78,13 @@ impl Streams {
             .collect();
 
         let key = (service.name().clone(), group.clone());
-        let at_most = service
+        let drain_limit_ms = service
             .group(group)
             .map_or(0, |group| group.end_streams_after_ms);
-        if at_most > 0 {
-            let at_most = Duration::from_millis(at_most);
-            self.draining.begin(Instant::now(), key, at_most, leases);
+        if drain_limit_ms > 0 {
+            let drain_limit = Duration::from_millis(drain_limit_ms);
+            self.draining
+                .begin(Instant::now(), key, drain_limit, leases);
             return false;
         }
 
@@ -150,8 +154,8 @@ impl KeepaliveStreams {
         self.lessor.with_reused_address(leases)
     }
 
-    /// Wakes the keepalive streams if the address of an instance was reused: a new leader has
-    /// received no keepalives yet.
+    /// Wakes the keepalive streams if the address of an instance was reused. A new leader has
+    /// received no keepalives yet, so such an instance must send one again to keep its lease.
     pub fn role_changed(&self) {
         if !self.lessor.lock().with_reused_address().is_empty() {
             self.wake_streams();
@@ -216,14 +220,15 @@ impl KeepaliveStreams {
 
     pub fn open_stream(&self) -> StreamId {
         let mut streams = self.streams();
-        streams.next += 1;
+        streams.last_id += 1;
         streams.open += 1;
-        StreamId(streams.next)
+        StreamId(streams.last_id)
     }
 
-    /// Closes a keepalive stream. Reports the first `broken` of its leases to the leader, except
-    /// those that use another stream of this replica. After a pause of this process it reports
-    /// none: the instances use other replicas by then, and a new leader may not know that yet.
+    /// Closes a keepalive stream. The first `broken` entries of `leases` are reported to the leader
+    /// as broken, except leases that have moved to another stream of this replica. After a pause of
+    /// this process no lease is reported, because the instances use other replicas by then, and a
+    /// new leader may not know that yet.
     pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken: usize) {
         let mut streams = self.streams();
         streams.open = streams.open.saturating_sub(1);
@@ -287,6 +292,7 @@ impl KeepaliveStreams {
         }
     }
 
+    /// Rebuilds the sets of drained and retiring instances, after the whole registry was replaced.
     pub fn restored(&self, registry: &Registry) {
         let mut streams = self.streams();
         streams.retiring.clear();
@@ -335,8 +341,8 @@ impl KeepaliveStreams {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Number of times that a lease moved to another stream. [`KeepaliveStreams::hold`] returns it
-    /// too.
+    /// Number of times that a lease moved to another stream. [`KeepaliveStreams::hold`] returns the
+    /// same number.
     pub fn moves(&self) -> u64 {
         self.streams().moves
     }
@@ -359,7 +365,7 @@ impl KeepaliveStreams {
         }
     }
 
-    /// Renews leases at the leader. Returns those that are lost.
+    /// Renews leases at the leader. Returns the leases that are lost.
     ///
     /// # Errors
     /// No leader was reached. The leases did not change, and can be renewed through another
@@ -373,6 +379,7 @@ impl KeepaliveStreams {
             return Ok(lost);
         }
 
+        // This replica cannot answer as the leader, so the keepalives are forwarded.
         let (answer, answered) = oneshot::channel();
         let forwarded = Forwarded::Renewed(leases, answer);
         self.forwarder.send(forwarded).await.map_err(|_| NoLeader)?;
@@ -394,7 +401,8 @@ impl KeepaliveStreams {
             return;
         }
 
-        // The leases expire later if the queue is full.
+        // If the queue is full, the report is dropped. The leases then still expire, but by their
+        // TTL instead of the shorter deadline of a broken stream.
         if self.forwarder.try_send(Forwarded::Broken(leases)).is_err() {
             warn!("too many keepalives wait to be forwarded; broken streams were not reported");
         }

@@ -43,8 +43,8 @@ impl Lessor {
         }
     }
 
-    /// Applies events of the log. It must be called before the proposers get their answers: an
-    /// instance may send a keepalive as soon as it knows its lease.
+    /// Applies events of the log. This method must be called before the proposers get their
+    /// answers: an instance may send a keepalive as soon as it knows its lease.
     pub fn on_applied(&mut self, events: &[Event]) {
         let now = self.clock.now();
         for event in events {
@@ -56,8 +56,8 @@ impl Lessor {
         self.leases.reset(self.clock.now(), registry);
     }
 
-    /// Sets the term in which this replica leads. It is `None` until the replica has applied an
-    /// entry of that term: before that it may not know all leases.
+    /// Sets the term in which this replica leads. `term` is `None` until the replica has applied an
+    /// entry of that term, because before that the replica may not know all leases.
     pub fn set_leader_term(&mut self, term: Option<u64>) {
         if self.leading == term {
             return;

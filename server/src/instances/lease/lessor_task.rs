@@ -36,8 +36,8 @@ const LOGGED_MAX: usize = 8;
 pub struct LessorTask {
     lessor: Mutex<Lessor>,
     pauses: Mutex<PauseDetector>,
-    /// The result of the last check. Requests of clients read it, so they do not hold the lock that
-    /// Raft needs.
+    /// The result of the last check. Requests of clients read this copy, so that they do not take
+    /// the lock of `lessor`, which Raft needs.
     mass_expiries: ArcSwap<Vec<MassExpiry>>,
 }
 
@@ -70,15 +70,17 @@ impl LessorTask {
         self.lock().set_leader_term(term);
     }
 
-    /// Renews leases whose keepalives came through replica `via`. Returns those that are lost.
-    /// `None` if this replica does not lead, or cannot prove it while leases are unknown.
+    /// Renews leases whose keepalives came through replica `via`. Returns the leases that are lost.
+    /// Returns `None` if this replica does not lead, or if some leases are unknown and the replica
+    /// cannot prove that it still leads.
     pub async fn renew(
         &self,
         handle: &Handle,
         via: u64,
         leases: &[LeaseKey],
     ) -> Option<Vec<LeaseKey>> {
-        // A leader whose disk blocks does not notice its successor.
+        // A leader whose disk blocks does not notice its successor. It would accept keepalives that
+        // the new leader never sees, and the leases would expire there.
         if !handle.can_serve() {
             return None;
         }
@@ -88,7 +90,8 @@ impl LessorTask {
             return Some(missing);
         }
 
-        // A former leader may not know the newest leases, so it must prove that it still leads.
+        // A former leader may not know the newest leases, so this replica must prove that it still
+        // leads before it reports a lease as lost.
         handle.read_barrier().await.ok()?;
         self.lock().renew(via, &missing)
     }
@@ -119,14 +122,16 @@ impl LessorTask {
         loop {
             ticks.tick().await;
 
-            // The detector must be called regularly: it takes a long gap for a pause.
+            // The result is not needed here. The detector must be called regularly, because it
+            // treats a long time between two calls as a pause.
             self.was_paused();
             let elapsed = last.elapsed();
             last = Instant::now();
 
             let (proposed, mut mass_expiries) = {
                 let mut lessor = self.lock();
-                (lessor.propose(elapsed), lessor.mass_expiries())
+                let proposed = lessor.propose(elapsed);
+                (proposed, lessor.mass_expiries())
             };
             mass_expiries.sort_by_key(|expiry| Reverse(expiry.delayed));
             self.mass_expiries.store(Arc::new(mass_expiries.clone()));
@@ -146,7 +151,7 @@ impl LessorTask {
             }
 
             let handle = handle.clone();
-            // Not awaited here: a slow log must not stop the lease clock.
+            // The proposal runs in its own task, because a slow log must not stop the lease clock.
             tokio::spawn(async move {
                 if let Err(error) = handle.propose_expiry(&command).await {
                     debug!(%error, "a change of leases was not applied, trying again");

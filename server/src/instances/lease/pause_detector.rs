@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Minimum duration of a pause. Instances use another replica after a second without an answer. It
-/// is also the time in which the replica closes their old connections after the pause.
+/// Minimum duration of a pause. Instances use another replica after a second without an answer. A
+/// pause also counts as just ended for this time, in which the replica closes the old connections
+/// of those instances.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]

@@ -41,7 +41,7 @@ pub(crate) struct Lease {
     zone: Zone,
     /// `None` if all flags have their default.
     flags: Option<Box<LeaseFlags>>,
-    /// The time of the next check. Only the table changes it.
+    /// The time of the next check. Only the table of leases changes this field.
     pub(crate) next_check: NextCheck,
 }
 
@@ -50,16 +50,17 @@ pub(crate) struct Lease {
 struct LeaseFlags {
     /// The instance is draining; its expiry does not count as a failure.
     leaving: bool,
-    /// It becomes SUSPECT at this time if no keepalive comes.
+    /// The lease becomes SUSPECT at this time if no keepalive comes.
     renew_by: Option<LeaseTime>,
-    /// The revision at which it became SUSPECT.
+    /// The revision at which the lease became SUSPECT.
     suspect_since: Option<Revision>,
-    /// It is SUSPECT, and a keepalive came since.
+    /// The lease is SUSPECT, but a keepalive has come since, so it must be revived.
     returned: bool,
     /// SUSPECT was proposed, and no keepalive came since.
     suspect_pending: bool,
-    /// The time at which it became due for removal.
+    /// The time at which the lease became due for removal.
     due: Option<LeaseTime>,
+    /// The removal of the lease was proposed, and no keepalive has come since.
     expiring: bool,
     /// The last proposal without a result.
     proposed: Option<Proposed>,
@@ -69,14 +70,14 @@ struct LeaseFlags {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Proposed {
     at: LeaseTime,
-    /// Whether a keepalive came since.
+    /// Whether a keepalive has come since the proposal.
     renewed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextCheck {
     At(LeaseTime),
-    /// Never: it is due for removal.
+    /// No check is scheduled, because the lease is due for removal.
     Due,
 }
 
@@ -84,10 +85,11 @@ pub(crate) enum NextCheck {
 pub(crate) enum Next {
     /// No change before this time.
     Wait(LeaseTime),
-    /// It becomes SUSPECT.
+    /// The lease becomes SUSPECT.
     Suspect,
-    /// It is not SUSPECT any more.
+    /// The lease is not SUSPECT any more.
     Revive,
+    /// The lease is due for removal. It became SUSPECT at this revision.
     Expire(Revision),
 }
 
@@ -99,7 +101,8 @@ pub(crate) struct Silence {
     pub(crate) ttl: Duration,
     /// The replica through which the last keepalive came, if one came in this leader term.
     pub(crate) via: Option<u64>,
-    /// Whether it has missed the earlier deadline that a broken stream or a reused address sets.
+    /// Whether the lease has missed the earlier deadline that a broken stream or a reused address
+    /// sets.
     pub(crate) missed_grace: bool,
 }
 
@@ -136,13 +139,14 @@ impl Lease {
         }
     }
 
-    /// Whether its keepalives stopped: it is SUSPECT, or SUSPECT was proposed.
+    /// Whether the keepalives of the lease have stopped: it is SUSPECT or SUSPECT was proposed, and
+    /// no keepalive has come since.
     pub(crate) fn is_silent(&self) -> bool {
         let flags = self.flags();
         flags.suspect_pending || (flags.suspect_since.is_some() && !flags.returned)
     }
 
-    /// Whether it is SUSPECT in the applied state.
+    /// Whether the lease is SUSPECT in the applied state.
     pub(crate) fn is_suspect(&self) -> bool {
         self.flags().suspect_since.is_some()
     }
@@ -164,7 +168,7 @@ impl Lease {
         self.flags().expiring
     }
 
-    /// The time at which it became due for removal, if it is.
+    /// The time at which the lease became due for removal. `None` if it is not due.
     pub(crate) fn due(&self) -> Option<LeaseTime> {
         match self.next_check {
             NextCheck::Due => self.flags().due,
@@ -179,7 +183,7 @@ impl Lease {
         since
     }
 
-    /// How mass-expiry protection counts it.
+    /// How mass-expiry protection counts the lease.
     pub(crate) fn counted(&self) -> Counted {
         let flags = self.flags();
         let is_counted = !flags.leaving && !flags.expiring;
@@ -200,7 +204,7 @@ impl Lease {
     }
 
     /// Resets what an earlier leader term set, and counts the lease as renewed at the start of this
-    /// term. It must be called before each change.
+    /// term. This method must be called before each change of the lease.
     pub(crate) fn enter(&mut self, leader_term: LeaderTerm) {
         if self.leader_term != leader_term.number {
             self.leader_term = leader_term.number;
@@ -290,6 +294,8 @@ impl Lease {
     /// The next change, as of `now`.
     pub(crate) fn next(&self, now: LeaseTime, settings: &LeaseSettings) -> Next {
         let flags = self.flags();
+        // Nothing new is decided while a proposal is on its way. If the proposal has no result
+        // within `retry`, the lease is judged again.
         if let Some(proposed) = flags.proposed {
             let answer_by = proposed.at.after(settings.retry);
             if answer_by > now {
@@ -297,22 +303,22 @@ impl Lease {
             }
         }
 
-        let (deadline, then) = match flags.suspect_since {
+        let (deadline, at_deadline) = match flags.suspect_since {
             Some(_) if flags.returned => return Next::Revive,
             Some(since) => {
-                let over = self.renewed.after(self.ttl());
-                (over, Next::Expire(since))
+                let expires_at = self.renewed.after(self.ttl());
+                (expires_at, Next::Expire(since))
             }
             None => {
-                let silent = self.renewed.after(self.ttl() * 2 / 3);
-                let deadline = flags.renew_by.map_or(silent, |by| by.min(silent));
+                let silent_at = self.renewed.after(self.ttl() * 2 / 3);
+                let deadline = flags.renew_by.map_or(silent_at, |by| by.min(silent_at));
                 (deadline, Next::Suspect)
             }
         };
         if deadline > now {
             Next::Wait(deadline)
         } else {
-            then
+            at_deadline
         }
     }
 }

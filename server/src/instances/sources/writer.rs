@@ -40,18 +40,18 @@ impl SourceWriter {
     /// written.
     pub(crate) async fn write(self, set: ServiceInstances) -> Result<SyncResult, Status> {
         // The task keeps the lock until its commands are applied, also if the stream breaks.
-        let written = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             let _lock = self.lock().await?;
             self.write_locked(set).await
         });
-        written
-            .await
+        task.await
             .map_err(|error| Status::unavailable(error.to_string()))?
     }
 
-    /// Removes the instances that the source has of services that are not in its list.
+    /// Removes the instances of this source from all services that are not in `kept`.
     pub(crate) async fn remove_others(self, kept: SourceServices) -> Result<(), Status> {
-        // The last active stream may have added a service just now.
+        // The stream that was active before may still be adding a service. Taking the lock waits
+        // for that write, so that the registry below has the service.
         drop(self.lock().await?);
 
         let registry = self.cluster.raft.registry();
@@ -193,7 +193,8 @@ impl SourceWriter {
             .cloned()
     }
 
-    /// Fills in the attributes that an instance must keep. `None` if it is not registered.
+    /// Fills in the attributes that an instance must keep. `None` if the instance must keep its
+    /// attributes, but is not registered.
     fn with_attributes(
         &self,
         service: &ServiceName,
@@ -201,7 +202,8 @@ impl SourceWriter {
     ) -> Option<SourceInstance> {
         if wire.keep_attributes {
             let sent = wire.instance.as_mut()?;
-            let stored = self.registered(service, &sent.id.parse().ok()?)?;
+            let id: InstanceId = sent.id.parse().ok()?;
+            let stored = self.registered(service, &id)?;
 
             let status = sent.status;
             *sent = convert::instance(&stored);
@@ -212,7 +214,7 @@ impl SourceWriter {
         Some(wire)
     }
 
-    /// Converts the instances. Adds those that cannot be used to `invalid`.
+    /// Converts the instances. Adds the instances that cannot be used to `invalid`.
     fn valid_instances(
         &self,
         service: &ServiceName,

@@ -55,7 +55,8 @@ fn trouble(service: &DescribeResponse, now_ms: u64) -> Option<Trouble> {
         .map(start_ms)
         .min()?;
 
-    // Releases share their dependencies. So if only one release fails, it is the better suspect.
+    // The releases of a service share their dependencies. So if only one release fails, that
+    // release is a more likely cause than a dependency.
     let has_own_cause = service.alarms.iter().any(|alarm| {
         matches!(
             alarm.kind(),
@@ -84,7 +85,8 @@ pub(in crate::monitor) fn is_trouble(alarm: &Alarm) -> bool {
 }
 
 impl Incidents {
-    /// Of two descriptions of one service, the later one counts.
+    /// Finds the incidents among `services`. Of two descriptions of one service, the later one
+    /// counts.
     pub(in crate::monitor) fn find<'a>(
         services: impl Iterator<Item = &'a DescribeResponse> + Clone,
         failed_calls: &FailedCalls,
@@ -113,8 +115,9 @@ impl Incidents {
         Self { troubled, causes }
     }
 
-    /// Lets the alarm of a symptom name its cause. Any other service with such an alarm gets its
-    /// affected services, and the recent changes of all of them.
+    /// Adds the incident to the alarms of a service. If the service only shows a symptom, its
+    /// `CallsFail` alarms name the cause. Otherwise its first alarm about calls or instances lists
+    /// the affected services, and the recent changes of this service and of the affected ones.
     pub(in crate::monitor) fn explain(
         &self,
         service: &mut DescribeResponse,

@@ -22,7 +22,8 @@ const DAY: u64 = 86_400;
 /// The last second that can be shown: the end of the year 9999.
 const LAST_SECOND: u64 = 253_402_300_799;
 
-/// An alarm about a certificate that was not renewed becomes critical this time before its end.
+/// An alarm about a certificate that was not renewed becomes critical this many seconds before the
+/// certificate ends.
 const CRITICAL_SECONDS: u64 = 7 * DAY;
 
 /// The highest severity of the alarms about the certificates of this replica and of its clients.
@@ -92,7 +93,11 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     }
 
     let role = tls.roles.role(loaded.identity());
-    if !matches!(role, Some(Role::Replica(named)) if named.is_none_or(|named| named == id)) {
+    let fits_this_replica = match role {
+        Some(Role::Replica(named)) => named.is_none_or(|named| named == id),
+        _ => false,
+    };
+    if !fits_this_replica {
         let message = format!(
             "the certificate in {directory} belongs to {}, not to replica {id}: other replicas \
              refuse it",
@@ -129,8 +134,8 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     alarms
 }
 
-/// Alarms about the clients of the replicas, the first end first, and about their TLS settings.
-/// `now` is in seconds since 1970.
+/// Alarms about the clients of the replicas, ordered by the end of their certificates, and about
+/// their TLS settings. `now` is in seconds since 1970.
 pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
     let clients = certificates::ending_clients(replicas);
     let named = clients.iter().take(DESCRIBED_MAX);
@@ -183,12 +188,13 @@ fn client_alarm(client: &EndingCertificate, now: u64) -> Alarm {
     raise(kind_of_due(client.ends, now), message, "Replace it")
 }
 
-/// A replica that still trusts an old CA accepts clients that the others refuse.
+/// The alarm if two replicas trust different CAs. A replica that still trusts an old CA accepts
+/// clients that the others refuse.
 fn different_cas(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let mut cas = replicas
         .iter()
         .filter_map(|replica| Some((replica.id, &replica.certificates.as_ref()?.ca_keys)))
-        // A replica of an earlier version sends none.
+        // A replica of an earlier version sends no keys, which must not count as a difference.
         .filter(|(_, keys)| !keys.is_empty());
     let (first, expected) = cas.next()?;
     let (other, _) = cas.find(|(_, keys)| *keys != expected)?;
@@ -224,7 +230,8 @@ fn plain_text(replicas: &[ReplicaStatus]) -> Option<Alarm> {
 
 /// The command that makes a new certificate, if `trimtab cert` can have made the old one.
 fn issue(identity: &str) -> Option<Action> {
-    command(issue_command(&RoleMapping::builtin(&identity.into())?))
+    let role = RoleMapping::builtin(&identity.into())?;
+    command(issue_command(&role))
 }
 
 /// `ends today at 03:00 UTC`, for example. Both times are in seconds since 1970.

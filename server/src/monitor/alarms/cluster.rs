@@ -17,7 +17,7 @@ const DISK_ALARM_BYTES: u64 = 64 << 20;
 /// An alarm is raised when less than a tenth of the connections is left.
 const CONNECTIONS_LEFT_ALARM: u64 = 10;
 
-/// The alarms of the `replicas`. `consensus` is that of this replica.
+/// The alarms of the `replicas`. `consensus` is the status of this replica.
 pub(in crate::monitor) fn alarms(
     consensus: &ConsensusStatus,
     replicas: &[ReplicaStatus],
@@ -78,7 +78,7 @@ fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
         id, error, halted, ..
     } = replica;
     let (kind, message) = if !replica.reachable {
-        // The error names the replica and the address.
+        // The error already names the replica and its address, so it is the whole message.
         (AlarmKind::ReplicaUnreachable, error.clone())
     } else if !error.is_empty() {
         (
@@ -162,7 +162,8 @@ fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
     })
 }
 
-/// An alarm if a replica does not reach others, although all of them answer this one.
+/// An alarm if a replica does not reach others, although those others answer the replica that
+/// collects the status.
 fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let answers = |id: &&u64| {
         replicas

@@ -13,23 +13,25 @@ use super::{alarm, since};
 
 /// The alarm of a group that has SUSPECT instances.
 pub(super) fn suspect(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> {
-    (group.suspect > 0).then(|| {
-        let mut suspect = view.instances.iter().filter(|instance| {
-            instance.group().as_str() == group.name && instance.status() == Status::Suspect
-        });
-        let cause = if suspect.any(|instance| instance.origin().is_some()) {
-            "their source cannot tell whether they run. It may have lost their node"
-        } else {
-            "they stopped sending keepalives"
-        };
-        let message = format!(
-            "group {}: {} of {} instances are suspect: {cause}",
-            group.name, group.suspect, group.instances
-        );
-        Alarm {
-            group: group.name.clone(),
-            ..alarm(AlarmKind::InstancesSuspect, message)
-        }
+    if group.suspect == 0 {
+        return None;
+    }
+
+    let mut suspect = view.instances.iter().filter(|instance| {
+        instance.group().as_str() == group.name && instance.status() == Status::Suspect
+    });
+    let cause = if suspect.any(|instance| instance.origin().is_some()) {
+        "their source cannot tell whether they run. It may have lost their node"
+    } else {
+        "they stopped sending keepalives"
+    };
+    let message = format!(
+        "group {}: {} of {} instances are suspect: {cause}",
+        group.name, group.suspect, group.instances
+    );
+    Some(Alarm {
+        group: group.name.clone(),
+        ..alarm(AlarmKind::InstancesSuspect, message)
     })
 }
 
@@ -42,7 +44,7 @@ pub(super) fn too_small(small: &TooFewReady) -> Alarm {
 }
 
 /// An alarm if the only group with weight lost more than a quarter of its capacity. `loss` has the
-/// capacity before that, and the time since.
+/// capacity before the loss, and the time since the loss.
 pub(super) fn lost_capacity(
     groups: &[GroupStatus],
     loss: Option<(u64, Duration)>,

@@ -20,15 +20,16 @@ pub(super) fn adjust(
     load: &ServiceLoad,
     stored: &StoredState,
 ) {
-    // A gateway stays a caller of a service that was deleted.
+    // A gateway stays a caller of a service that was deleted. Without instances and calls, such a
+    // service is not reported as down, because no call fails.
     let is_deleted = view.instances.is_empty() && load.groups.values().all(|load| load.calls == 0);
-    for raised in alarms.iter_mut() {
-        match raised.kind() {
-            AlarmKind::ServiceDown if is_deleted => *raised = without_pods(view),
-            AlarmKind::CallsFail if stored.updated_groups.contains(&raised.group) => {
-                advise_undo(raised, view)
+    for existing in alarms.iter_mut() {
+        match existing.kind() {
+            AlarmKind::ServiceDown if is_deleted => *existing = without_pods(view),
+            AlarmKind::CallsFail if stored.updated_groups.contains(&existing.group) => {
+                advise_undo(existing, view)
             }
-            AlarmKind::GroupDown => advise_revert(raised, view),
+            AlarmKind::GroupDown => advise_revert(existing, view),
             _ => {}
         }
     }
@@ -50,44 +51,46 @@ fn without_pods(view: &ServiceView) -> Alarm {
     }
 }
 
-/// A group that has never had weight takes the calls if no other group is ready. If Argo has
-/// started it, it is the newest commit. A switch would make that final without a verdict.
-fn advise_revert(raised: &mut Alarm, view: &ServiceView) {
+/// Advises reverting the commit instead of a switch. A group that has never had weight takes the
+/// calls if no other group is ready. If Argo has started that group, it runs the newest commit, and
+/// a switch would make that release final without a verdict.
+fn advise_revert(existing: &mut Alarm, view: &ServiceView) {
     let coverage = Coverage::new(view);
     let fallbacks = coverage
         .groups
         .iter()
         .filter(|group| coverage.level == Level::Dark && group.weight > 0);
-    let of_argo = fallbacks.flat_map(|group| &group.members).find_map(|pod| {
+    let argo_pod = fallbacks.flat_map(|group| &group.members).find_map(|pod| {
         let origin = pod.origin()?;
         let is_of_argo = origin.workload.as_str().starts_with("rollout/");
         is_of_argo.then_some((pod.group(), origin))
     });
 
-    if let Some((group, origin)) = of_argo {
-        raised
+    if let Some((group, origin)) = argo_pod {
+        existing
             .details
             .push(format!("No rollout has judged {group}"));
-        raised.advice = format!("Revert the last commit of {origin}");
-        raised.action = None;
+        existing.advice = format!("Revert the last commit of {origin}");
+        existing.action = None;
     }
 }
 
-/// A rollback cannot return to Pods that Kubernetes has replaced.
-fn advise_undo(raised: &mut Alarm, view: &ServiceView) {
-    let of_group = view
+/// Advises `kubectl rollout undo`, because a rollback cannot return to Pods that Kubernetes has
+/// replaced.
+fn advise_undo(existing: &mut Alarm, view: &ServiceView) {
+    let group_instances = view
         .instances
         .iter()
-        .filter(|instance| instance.group().as_str() == raised.group);
-    if let Some(origin) = of_group
+        .filter(|instance| instance.group().as_str() == existing.group);
+    if let Some(origin) = group_instances
         .max_by_key(|instance| instance.lease)
         .and_then(|newest| newest.origin())
     {
-        raised.advice = format!(
+        existing.advice = format!(
             "Kubernetes has replaced the Pods of {}, which was not judged. If that is the cause",
-            raised.group
+            existing.group
         );
-        raised.action = command(format!(
+        existing.action = command(format!(
             "kubectl rollout undo {} --namespace {}",
             origin.workload, origin.from.namespace
         ));

@@ -17,7 +17,8 @@ const QUOTA_ALARM_PERCENT: u64 = 80;
 /// A round of Raft that takes this long raises an alarm.
 const BLOCKED_ALARM: Duration = Duration::from_secs(2);
 
-/// The alarms that do not follow from the `ReplicaStatus`. Other replicas receive them with it.
+/// The alarms that do not follow from the `ReplicaStatus`. Other replicas receive these alarms
+/// together with that status.
 pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     alarms.extend(diverged(&monitor.cluster.raft.status().borrow()));
@@ -81,6 +82,7 @@ fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
     let handle = &monitor.cluster.raft;
     let blocked = handle.since_last_round();
     // The Raft thread also makes no rounds after an error, and while the whole process is paused.
+    // In those cases the alarm must not blame the disk for the wait.
     let has_other_cause =
         || handle.status().borrow().fatal.is_some() || monitor.instances.lessor.was_paused();
 

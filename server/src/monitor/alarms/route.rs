@@ -28,114 +28,224 @@ pub(super) fn outdated(view: &ServiceView, reported: &Route) -> Alarm {
 
 /// Says where the calls of groups without a ready instance go, and how to end that.
 ///
-/// `has_successes`: callers still report successful calls. An instance that is not ready can
-/// answer, for example on a connection that was open before.
+/// `has_successes` says whether callers still report successful calls. An instance that is not
+/// ready can answer, for example on a connection that was open before.
 pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
     let coverage = Coverage::new(view);
-    let is_missing =
-        |group: &&CoveredGroup<'_>| view.route.weights.get(group.name) > 0 && !is_ready(group);
-    let missing: Vec<&CoveredGroup<'_>> = coverage.groups.iter().filter(is_missing).collect();
-    if missing.is_empty() {
+    let Some(gap) = RouteGap::find(view, &coverage, has_successes) else {
         return Vec::new();
+    };
+    gap.alarms()
+}
+
+/// The groups of a route that cannot take their calls, and the groups that get the calls now.
+struct RouteGap<'a> {
+    view: &'a ServiceView,
+    coverage: &'a Coverage<'a>,
+    /// The groups that have weight in the route, but no ready instance. There is at least one.
+    missing: Vec<&'a CoveredGroup<'a>>,
+    /// The groups that get calls. A missing group is among them if its suspect instances get calls.
+    carrying: Vec<&'a CoveredGroup<'a>>,
+    /// Whether callers still report successful calls.
+    has_successes: bool,
+}
+
+impl<'a> RouteGap<'a> {
+    /// Returns `None` if each group of the route has a ready instance.
+    fn find(
+        view: &'a ServiceView,
+        coverage: &'a Coverage<'a>,
+        has_successes: bool,
+    ) -> Option<RouteGap<'a>> {
+        let missing: Vec<&CoveredGroup<'_>> = coverage
+            .groups
+            .iter()
+            .filter(|group| view.route.weights.get(group.name) > 0 && !is_ready(group))
+            .collect();
+        if missing.is_empty() {
+            return None;
+        }
+
+        let carrying = coverage.groups.iter().filter(|group| group.weight > 0);
+        Some(RouteGap {
+            view,
+            coverage,
+            missing,
+            carrying: carrying.collect(),
+            has_successes,
+        })
     }
 
-    let carrying: Vec<&CoveredGroup<'_>> = coverage
-        .groups
-        .iter()
-        .filter(|group| group.weight > 0)
-        .collect();
-    let is_served = carrying.iter().any(is_ready);
-    let kind = if coverage.level == Level::Remote {
-        AlarmKind::FailedOver
-    } else if is_served {
-        AlarmKind::GroupDown
-    } else {
-        AlarmKind::ServiceDown
-    };
+    /// Chooses the alarms. A drain and a fallback route come first, because each has its own cure
+    /// wherever the calls go. Otherwise the level of the carrying groups decides.
+    fn alarms(&self) -> Vec<Alarm> {
+        if let Some(instance) = first_drained(self.view, &self.missing) {
+            return vec![self.drained_alarm(instance)];
+        }
+        if self.view.fallback_route.is_some() {
+            return vec![self.fallback_route_alarm()];
+        }
 
-    let group = match missing.as_slice() {
-        [only] => only.name.to_string(),
-        _ => String::new(),
-    };
-    let raise = |message: String, advice: &str, action| Alarm {
-        group: group.clone(),
-        advice: advice.to_owned(),
-        action,
-        ..alarm(kind, message)
-    };
+        match self.coverage.level {
+            Level::Remote => vec![self.other_region_alarm()],
+            Level::Nothing => vec![self.no_destination_alarm()],
+            _ if !self.is_served() => vec![self.only_suspect_alarm()],
+            Level::Weighted => self.replaced_group_alarms(),
+            _ => vec![self.fallback_group_alarm()],
+        }
+    }
 
-    let service = &view.service;
-    let lost = names(&missing);
-    let used = names(&carrying);
-    let outage = if has_successes {
-        format!("new calls to {service} may fail")
-    } else {
-        format!("all calls to {service} fail")
-    };
-
-    if let Some(instance) = first_drained(view, &missing) {
-        let effect = match used.as_str() {
-            "" => outage,
-            used => format!("its calls go to {used}"),
+    /// The alarm if `instance`, which belongs to a missing group, was drained.
+    fn drained_alarm(&self, instance: &Instance) -> Alarm {
+        let missing = names(&self.missing);
+        let effect = if self.carrying.is_empty() {
+            self.outage_text()
+        } else {
+            format!("its calls go to {}", names(&self.carrying))
         };
         let cause = drain_cause(instance);
-        let message = format!("no instance of {lost} is ready, and {effect}: {cause}");
-        let undrain = action(Verb::Undrain, service, instance.id().as_str());
-        return vec![raise(message, "To end this", undrain)];
+
+        let message = format!("no instance of {missing} is ready, and {effect}: {cause}");
+        let undrain = action(Verb::Undrain, &self.view.service, instance.id().as_str());
+        self.raise(message, "To end this", undrain)
     }
 
-    let moved = format!("no instance of {lost} is ready: all calls to {service} go to {used}");
-    if view.fallback_route.is_some() {
+    /// The alarm if callers follow a route that instances have reported.
+    fn fallback_route_alarm(&self) -> Alarm {
+        let moved = self.moved_text();
         let message = format!("{moved}, by the newest route that instances reported");
-        return vec![raise(message, "To make it the route", reroute(view))];
+        self.raise(message, "To make it the route", reroute(self.view))
     }
 
-    let switch = match coverage.level {
-        Level::Remote => None,
-        _ => switch(view, &coverage),
-    };
-    let start = format!("Start instances of {lost}");
-    let (message, advice) = match (coverage.level, &switch) {
-        (Level::Remote, _) => (format!("{moved}, in another region"), start),
-        (Level::Nothing, None) => {
-            let cause = outage_cause(&coverage, &lost);
-            (format!("{outage}: {cause}"), start)
+    /// The alarm if the calls go to another region.
+    fn other_region_alarm(&self) -> Alarm {
+        let message = format!("{}, in another region", self.moved_text());
+        self.raise(message, &self.start_advice(), None)
+    }
+
+    /// The alarm if no group gets the calls.
+    fn no_destination_alarm(&self) -> Alarm {
+        let missing = names(&self.missing);
+        let outage = self.outage_text();
+        let start = self.start_advice();
+
+        let Some(switch) = switch(self.view, self.coverage) else {
+            let cause = outage_cause(self.coverage, &missing);
+            return self.raise(format!("{outage}: {cause}"), &start, None);
+        };
+
+        // A ready group could take the calls, so only the policy keeps them from that group.
+        let message = format!(
+            "{outage}: no instance of {missing} is ready, and the policy forbids a fallback to \
+             the other groups"
+        );
+        self.raise(message, &format!("{start}, or"), Some(switch))
+    }
+
+    /// The alarm if all calls go to suspect instances.
+    fn only_suspect_alarm(&self) -> Alarm {
+        let service = &self.view.service;
+        let carrying = names(&self.carrying);
+        let message = format!(
+            "calls to {service} may fail: no instance of {carrying} is ready, and they go to \
+             suspect ones"
+        );
+
+        let switch = switch(self.view, self.coverage);
+        let mut advice = format!("Look at the instances of {carrying} and at their network");
+        if switch.is_some() {
+            advice.push_str(". If they are gone");
         }
-        (Level::Nothing, Some(_)) => (
-            format!(
-                "{outage}: no instance of {lost} is ready, and the policy forbids a fallback to \
-                 the other groups"
-            ),
-            format!("{start}, or"),
-        ),
-        _ if !is_served => {
-            let if_gone = if switch.is_some() {
-                ". If they are gone"
-            } else {
-                ""
-            };
-            (
-                format!(
-                    "calls to {service} may fail: no instance of {used} is ready, and they go to \
-                     suspect ones"
-                ),
-                format!("Look at the instances of {used} and at their network{if_gone}"),
-            )
+        self.raise(message, &advice, switch)
+    }
+
+    /// One alarm for each missing group whose calls go to the other groups of the route.
+    fn replaced_group_alarms(&self) -> Vec<Alarm> {
+        // A switch sends all calls to one group, so it would end a split between several groups.
+        let switch = if self.carrying.len() == 1 {
+            switch(self.view, self.coverage)
+        } else {
+            None
+        };
+
+        let carrying = names(&self.carrying);
+        self.missing
+            .iter()
+            .filter(|group| group.weight == 0)
+            .map(|group| replaced_group(group, &carrying, switch.clone()))
+            .collect()
+    }
+
+    /// The alarm if the calls go to ready groups of this region that have no weight in the route.
+    fn fallback_group_alarm(&self) -> Alarm {
+        // The carrying groups are ready. If no switch to them is offered, they are retiring.
+        let Some(switch) = switch(self.view, self.coverage) else {
+            let message = format!("{}, which is being torn down", self.moved_text());
+            return self.raise(message, &self.start_advice(), None);
+        };
+
+        // A missing group has no ready instance, so all its capacity is that of suspect ones.
+        let has_suspect = self.missing.iter().any(|group| group.capacity > 0);
+        if !has_suspect {
+            return self.raise(self.moved_text(), "To make that the route", Some(switch));
         }
-        (Level::Weighted, _) => {
-            let switch = if carrying.len() == 1 { switch } else { None };
-            let replaced = missing.iter().filter(|group| group.weight == 0);
-            let alarms = replaced.map(|group| replaced_group(group, &used, switch.clone()));
-            return alarms.collect();
+
+        let service = &self.view.service;
+        let missing = names(&self.missing);
+        let carrying = names(&self.carrying);
+        let message = format!(
+            "no instance of {missing} is ready: xDS and DNS clients of {service} call {carrying}"
+        );
+        let advice = format!("Suspect instances of {missing} may come back. If they are gone");
+        self.raise(message, &advice, Some(switch))
+    }
+
+    /// Creates an alarm about all missing groups. Its field `group` is set if there is only one.
+    fn raise(&self, message: String, advice: &str, action: Option<Action>) -> Alarm {
+        let kind = if self.coverage.level == Level::Remote {
+            AlarmKind::FailedOver
+        } else if self.is_served() {
+            AlarmKind::GroupDown
+        } else {
+            AlarmKind::ServiceDown
+        };
+        let group = match self.missing.as_slice() {
+            [only] => only.name.to_string(),
+            _ => String::new(),
+        };
+
+        Alarm {
+            group,
+            advice: advice.to_owned(),
+            action,
+            ..alarm(kind, message)
         }
-        (_, Some(_)) if missing.iter().any(|group| group.capacity > 0) => (
-            format!("no instance of {lost} is ready: xDS and DNS clients of {service} call {used}"),
-            format!("Suspect instances of {lost} may come back. If they are gone"),
-        ),
-        (_, Some(_)) => (moved, "To make that the route".to_owned()),
-        (_, None) => (format!("{moved}, which is being torn down"), start),
-    };
-    vec![raise(message, &advice, switch)]
+    }
+
+    /// Whether a group that gets calls has a ready instance.
+    fn is_served(&self) -> bool {
+        self.carrying.iter().any(is_ready)
+    }
+
+    fn outage_text(&self) -> String {
+        let service = &self.view.service;
+        if self.has_successes {
+            format!("new calls to {service} may fail")
+        } else {
+            format!("all calls to {service} fail")
+        }
+    }
+
+    fn moved_text(&self) -> String {
+        let service = &self.view.service;
+        let missing = names(&self.missing);
+        let carrying = names(&self.carrying);
+        format!("no instance of {missing} is ready: all calls to {service} go to {carrying}")
+    }
+
+    fn start_advice(&self) -> String {
+        format!("Start instances of {}", names(&self.missing))
+    }
 }
 
 fn drain_cause(instance: &Instance) -> String {
@@ -170,11 +280,11 @@ pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
         let rule = rules
             .iter()
             .find(|rule| rule.group == *group && !rule.fallback)?;
-        let mut of_group = view
+        let mut instances = view
             .instances
             .iter()
             .filter(|instance| instance.group() == group);
-        if of_group.any(|instance| instance.status() == Status::Ready) {
+        if instances.any(|instance| instance.status() == Status::Ready) {
             return None;
         }
 
@@ -213,15 +323,16 @@ fn replaced_group(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) 
 
 /// The action that sends all calls to a ready group. `None` if no group may get them.
 fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
-    let mut able = coverage.groups.iter().filter(is_ready).filter(|group| {
+    let mut candidates = coverage.groups.iter().filter(is_ready).filter(|group| {
         !matches!(
             group.state,
             GroupState::Retiring | GroupState::RolledBack | GroupState::Remote
         )
     });
-    match (able.next()?, able.next()) {
+    match (candidates.next()?, candidates.next()) {
         (only, None) => action(Verb::Switch, &view.service, only.name.as_str()),
-        // The command lists the groups to choose from.
+        // Several groups could take the calls. `trimtab reroute` lists them, so that the operator
+        // can choose.
         (_, Some(_)) => reroute(view),
     }
 }
@@ -234,11 +345,12 @@ fn is_ready(group: &&CoveredGroup<'_>) -> bool {
     group.ready_capacity > 0
 }
 
-/// An instance of these groups that an operator drained.
+/// The first instance of `groups` that an operator drained.
 fn first_drained<'a>(view: &'a ServiceView, groups: &[&CoveredGroup<'_>]) -> Option<&'a Instance> {
-    let is_of = |instance: &Instance| groups.iter().any(|group| group.name == instance.group());
+    let is_in_groups =
+        |instance: &Instance| groups.iter().any(|group| group.name == instance.group());
     let mut instances = view.instances.iter();
-    let drained = instances.find(|instance| instance.force_drained && is_of(instance))?;
+    let drained = instances.find(|instance| instance.force_drained && is_in_groups(instance))?;
     Some(drained)
 }
 

@@ -11,6 +11,7 @@ use super::{
     route, sources,
 };
 use crate::monitor::service_details::ServiceDetails;
+use crate::monitor::stored_state::StoredState;
 
 /// All alarms of a service, causes before their effects.
 pub(in crate::monitor) fn alarms(
@@ -20,10 +21,11 @@ pub(in crate::monitor) fn alarms(
     details: &ServiceDetails,
     callers: &CallerFacts<'_>,
 ) -> Vec<Alarm> {
+    let service = &view.service;
     let stored = &details.stored;
-    let now_ms = details.now_ms;
 
-    // Without callers there are no failing calls.
+    // A service without instances and callers has no failing calls, so its empty groups are no
+    // reason for an alarm.
     let is_gone = view.instances.is_empty() && callers.count.callers == 0;
     let mut alarms = if is_gone {
         Vec::new()
@@ -31,68 +33,114 @@ pub(in crate::monitor) fn alarms(
         let has_successes = load.groups.values().any(|load| load.calls > load.errors);
         route::alarms(view, has_successes)
     };
+
+    // The counted calls show the shares of the route only if callers can follow the route, and
+    // none of these calls is from before its last change.
     let follows_route = alarms.is_empty() && !is_gone;
+    let is_settled = follows_route && details.settles_within.is_zero();
+
+    add_uncertain_route(&mut alarms, view, stored);
+    add_failing_calls(&mut alarms, view, load, details, is_settled);
+    add_registration_problems(&mut alarms, details);
+    if is_settled {
+        alarms.extend(calls::shares(view, load));
+    }
+    add_lost_instances(&mut alarms, view, groups, details);
+
+    adapt_to_rollout(&mut alarms, view, stored);
+    if stored.has_sources {
+        super::pods::adjust(&mut alarms, view, load, stored);
+    }
+
+    alarms.extend(stored.bypass_alarm.clone());
+    if !is_gone {
+        alarms.extend(route::failing_rules(view));
+    }
+    alarms.extend(callers::rejections(service, callers));
+    alarms.extend(callers::late(
+        service,
+        callers,
+        &stored.changes,
+        details.now_ms,
+    ));
+    alarms
+}
+
+/// Adds the alarms about a route that may be wrong, because it is from a snapshot or was guessed.
+fn add_uncertain_route(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &StoredState) {
+    // An outdated route can be the cause of the other alarms about the route, so it comes first.
     if let Some(reported) = &stored.reported_route {
         alarms.insert(0, route::outdated(view, reported));
     }
     if stored.is_route_guessed {
         alarms.extend(sources::guessed_route(view));
     }
+}
 
-    // `ServiceDown` already says that all calls fail, and why, so it replaces `CallsFail`.
+/// Adds the alarms that follow from the reported calls.
+fn add_failing_calls(
+    alarms: &mut Vec<Alarm>,
+    view: &ServiceView,
+    load: &ServiceLoad,
+    details: &ServiceDetails,
+    is_settled: bool,
+) {
     let is_down = alarms
         .iter()
         .any(|alarm| alarm.kind() == AlarmKind::ServiceDown);
-    let is_settled = follows_route && details.settles_within.is_zero();
-    let findings = details.calls.evidence(view, load, is_settled).findings();
-    let of_calls = findings
-        .into_iter()
-        .map(|finding| calls::from_finding(&view.service, finding));
-    alarms.extend(of_calls.filter(|alarm| !is_down || alarm.kind() != AlarmKind::CallsFail));
 
-    let mass_expiries = details.mass_expiries.iter();
-    alarms.extend(mass_expiries.map(|expiry| mass_expiry::service_alarm(expiry, now_ms)));
+    let findings = details.calls.evidence(view, load, is_settled).findings();
+    for finding in findings {
+        let alarm = calls::from_finding(&view.service, finding);
+        // `ServiceDown` already says that all calls fail, and why, so it replaces `CallsFail`.
+        if !is_down || alarm.kind() != AlarmKind::CallsFail {
+            alarms.push(alarm);
+        }
+    }
+}
+
+/// Adds the alarms about delayed removals, groups that are too small, and instances that share an
+/// address or an id.
+fn add_registration_problems(alarms: &mut Vec<Alarm>, details: &ServiceDetails) {
+    let stored = &details.stored;
+    for expiry in &details.mass_expiries {
+        alarms.push(mass_expiry::service_alarm(expiry, details.now_ms));
+    }
     alarms.extend(stored.too_small.iter().map(instances::too_small));
     alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
-    let contested = details.contested_ids.iter();
-    alarms.extend(contested.map(|(id, registrations)| instances::contested_id(id, *registrations)));
-
-    // Soon after a change of the route, the counted calls do not show the current shares yet.
-    if is_settled {
-        alarms.extend(calls::shares(view, load));
+    for (id, registrations) in &details.contested_ids {
+        alarms.push(instances::contested_id(id, *registrations));
     }
-    alarms.extend(
-        groups
-            .iter()
-            .filter_map(|group| instances::suspect(view, group)),
-    );
-    alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
+}
 
-    for alarm in &mut alarms {
+/// Adds the alarms about instances that are suspect, or were lost a short time ago.
+fn add_lost_instances(
+    alarms: &mut Vec<Alarm>,
+    view: &ServiceView,
+    groups: &[GroupStatus],
+    details: &ServiceDetails,
+) {
+    for group in groups {
+        alarms.extend(instances::suspect(view, group));
+    }
+    alarms.extend(instances::lost_capacity(
+        groups,
+        details.loss,
+        details.now_ms,
+    ));
+}
+
+/// Corrects advice to roll back, and lets the alarms of a rollout replace the general ones.
+/// Without such alarms, adds the alarm about a recovered split, if there is one.
+fn adapt_to_rollout(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &StoredState) {
+    for alarm in alarms.iter_mut() {
         rollback_advice::correct(alarm, &view.service, stored);
     }
 
-    if let Some(of_rollout) = &stored.rollout_alarms {
+    if let Some(rollout_alarms) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));
-        alarms.extend_from_slice(of_rollout);
+        alarms.extend_from_slice(rollout_alarms);
     } else if stored.has_recovered_split {
         alarms.extend(recovered_split::split_alarm(view));
     }
-
-    if stored.has_sources {
-        super::pods::adjust(&mut alarms, view, load, stored);
-    }
-    alarms.extend(stored.bypass_alarm.clone());
-
-    if !is_gone {
-        alarms.extend(route::failing_rules(view));
-    }
-    alarms.extend(callers::rejections(&view.service, callers));
-    alarms.extend(callers::late(
-        &view.service,
-        callers,
-        &stored.changes,
-        now_ms,
-    ));
-    alarms
 }

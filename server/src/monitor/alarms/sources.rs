@@ -10,14 +10,16 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm, command, since};
 
-/// Longer than a restart of a sync, or of an apiserver.
+/// The time of silence after which a source has an alarm. A restart of a sync or of an apiserver
+/// takes less time, so it raises none.
 const SILENT_AFTER: Duration = Duration::from_secs(30);
 
 pub(in crate::monitor) fn is_silent(source: &SourceStatus) -> bool {
     source.silent_for() >= Some(SILENT_AFTER) || silent(source, 0).next().is_some()
 }
 
-/// A link has another alarm, in each service that allows it.
+/// Whether a source is a link. A silent link gets no alarm here, because each service that allows
+/// the link has an alarm about its failover.
 fn is_link(source: &str) -> bool {
     SourceName::parse(source).is_ok_and(|name| name.is_link())
 }
@@ -27,13 +29,13 @@ pub(in crate::monitor) fn silent(
     source: &SourceStatus,
     now_ms: u64,
 ) -> impl Iterator<Item = Alarm> {
-    let of_namespaces = source
+    let namespace_alarms = source
         .silent_namespaces
         .iter()
         .filter_map(move |namespace| namespace_alarm(&source.name, namespace, now_ms));
     source_alarm(source, now_ms)
         .into_iter()
-        .chain(of_namespaces)
+        .chain(namespace_alarms)
 }
 
 fn namespace_alarm(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Option<Alarm> {
@@ -44,6 +46,8 @@ fn namespace_alarm(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Op
         ..
     } = namespace;
 
+    // A namespace that cannot be read has the time since its problem began. A namespace that is not
+    // watched has no such time, and gets its alarm at once.
     let time = namespace.silent_for();
     let (cause, advice) = match time {
         Some(time) if time < SILENT_AFTER => return None,

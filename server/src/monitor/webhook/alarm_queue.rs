@@ -21,14 +21,18 @@ const ELECTION_SETTLES_MS: u64 = 60_000;
 /// A link imports the instances of a service within this time after `source allow`.
 const LINK_STARTS_MS: u64 = 10_000;
 
-/// The most events of one alarm that wait. An alarm can begin and end all the time.
+/// Maximum number of waiting events of one alarm. The limit is needed because an alarm can begin
+/// and end again and again.
 const QUEUED_MAX: usize = 8;
 
-/// The keys are the subjects of the events.
+/// The changes of alarms on their way to the webhook. The key of each map is the subject of an
+/// event.
 #[derive(Default)]
 pub(super) struct AlarmQueue {
+    /// The changes that were not sent yet, the oldest first.
     waiting: BTreeMap<String, VecDeque<AlarmChange>>,
-    /// The end of an alarm repeats what its begin has said, so that a receiver can match the two.
+    /// The alarms whose begin was sent. The event for the end repeats the text of the begin, so
+    /// that a receiver can match the two.
     sent: BTreeMap<String, Alarm>,
     left_out: BTreeMap<String, LeftOut>,
     /// The alarms from before the election, each with the time until which its end is not certain.
@@ -47,7 +51,7 @@ struct LeftOut {
 enum Decision {
     Send,
     Wait,
-    /// It waits, and is dropped together with the next event, which undoes it.
+    /// The event waits, and is dropped together with the next event, which undoes it.
     Withhold,
 }
 
@@ -55,7 +59,8 @@ impl AlarmQueue {
     /// Adds a change, if its alarm needs a person.
     pub(super) fn push(&mut self, changed: AlarmChange) {
         let needs_person = match changed.alarm.kind() {
-            // The status can be from before this replica's election.
+            // The status can be from before this replica's election, so the alarm may be over
+            // already.
             AlarmKind::NoLeader => false,
             // The rollout waits for a deploy job that has ended, and has no event for that.
             AlarmKind::CheckOverdue => true,
@@ -76,7 +81,8 @@ impl AlarmQueue {
         let queue = self.waiting.entry(subject).or_default();
         queue.push_back(changed);
         if queue.len() > QUEUED_MAX {
-            // A begin and an end go together, so that the rest still alternates.
+            // The two oldest events, a begin and an end, are dropped together, so that the rest
+            // still alternates.
             queue.drain(..2);
         }
     }
@@ -119,6 +125,8 @@ impl AlarmQueue {
     }
 
     fn decide(&mut self, subject: &str, changed: &AlarmChange, status_ms: u64) -> Decision {
+        // Soon after an election, an alarm can seem to have ended only because its problem was not
+        // reported to the new leader yet.
         if changed.change == Change::Ended {
             return if self.inherited.contains_key(subject) {
                 Decision::Withhold
@@ -128,7 +136,8 @@ impl AlarmQueue {
         }
 
         // An incident is sent only once, so it must wait for the reports that show its cause and
-        // its symptoms. Each caller reports once a second. The wall clock can go back.
+        // its symptoms. Each caller reports once a second. The age is an absolute difference,
+        // because the wall clock can go back.
         let age_ms = status_ms.abs_diff(changed.at_ms);
         match changed.alarm.kind() {
             AlarmKind::CallsFail | AlarmKind::ServiceDown if age_ms < CAUSE_KNOWN_MS => {
@@ -141,7 +150,8 @@ impl AlarmQueue {
 
     /// Leaves a symptom out while its cause has been sent and has not ended.
     fn decide_symptom(&mut self, subject: &str, alarm: &Alarm, status_ms: u64) -> Decision {
-        // A quiet service does not show its cause in each status.
+        // A service with few calls does not show its cause in each status. If the alarm names no
+        // cause now, the cause from an earlier status is used.
         let cause = match self.left_out.get(subject) {
             _ if !alarm.likely_cause.is_empty() => alarm.likely_cause.clone(),
             Some(left_out) => left_out.cause.clone(),
@@ -149,6 +159,7 @@ impl AlarmQueue {
         };
         let is_of_cause = |other: &Alarm| other.service == cause && causes::is_trouble(other);
 
+        // The cause was sent and has not ended, so the receiver already knows of the incident.
         if self.sent.values().any(is_of_cause) {
             let covered_ms = status_ms;
             self.left_out
@@ -156,6 +167,7 @@ impl AlarmQueue {
             return Decision::Withhold;
         }
 
+        // The cause may be about to be sent, so the symptom waits for that decision.
         let mut oldest = self.waiting.values().filter_map(VecDeque::front);
         if oldest.any(|other| {
             is_of_cause(&other.alarm) && status_ms.abs_diff(other.at_ms) < SYMPTOM_ENDS_MS
@@ -163,6 +175,8 @@ impl AlarmQueue {
             return Decision::Wait;
         }
 
+        // The cause has ended, or was never sent. A symptom that was left out gets some time to end
+        // too, before it is sent as an alarm of its own.
         match self.left_out.get(subject) {
             Some(left_out) if status_ms.abs_diff(left_out.covered_ms) < SYMPTOM_ENDS_MS => {
                 Decision::Withhold
@@ -200,13 +214,13 @@ fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
         .unwrap_or(alarm)
 }
 
-/// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send that
-/// one, so its advice is added here.
-fn with_advice<'a>(mut alarm: Alarm, mut all: impl Iterator<Item = &'a Alarm>) -> Alarm {
+/// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send the
+/// lesser alarm, so its advice is added here.
+fn with_advice<'a>(mut alarm: Alarm, mut current: impl Iterator<Item = &'a Alarm>) -> Alarm {
     if alarm.kind() == AlarmKind::CallsFail
         && alarm.action.is_none()
         && alarm.likely_cause.is_empty()
-        && let Some(other) = all.find(|other| {
+        && let Some(other) = current.find(|other| {
             let explains = matches!(
                 other.kind(),
                 AlarmKind::ReleaseFails | AlarmKind::InstanceFails

@@ -21,7 +21,8 @@ use crate::net::http_client;
 /// The time limit of one attempt.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each takes one of the files that the replica keeps for itself.
+/// Maximum number of requests at a time. Each request takes one of the file descriptors that the
+/// replica keeps for itself.
 const REQUESTS_MAX: usize = 8;
 
 /// The shortest key that the specification allows.
@@ -37,7 +38,8 @@ pub struct WebhookSettings {
     pub key_file: Option<PathBuf>,
     pub authorization_file: Option<PathBuf>,
     pub format: BodyFormat,
-    /// Empty: the events have the id of the cluster instead.
+    /// The name of the cluster in the events. If it is empty, the events have the id of the cluster
+    /// instead.
     pub cluster_name: String,
 }
 
@@ -61,18 +63,26 @@ pub(crate) struct Message {
     pub(crate) data: Value,
 }
 
-/// Reads its files for each request, so that they can be replaced.
+/// Sends events to the webhook. The files with the URL and the secrets are read for each request,
+/// so that they can be replaced without a restart.
 #[derive(Debug)]
 pub struct Sender {
     url_file: PathBuf,
     settings: WebhookSettings,
     requests: Semaphore,
     /// When and why the last request has failed. `None` if it has succeeded.
-    last_failure: Mutex<Option<(Instant, String)>>,
-    /// The same for the last event that was given up. The success of a later event does not hide
-    /// it.
-    last_loss: Mutex<Option<(Instant, String)>>,
+    last_failure: Mutex<Option<Failure>>,
+    /// When and why the last event was given up. The success of a later event does not clear this
+    /// field.
+    last_loss: Mutex<Option<Failure>>,
     pub(crate) failures: Counter,
+}
+
+/// A failed request or a lost event. Failures are ordered by their time.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct Failure {
+    at: Instant,
+    reason: String,
 }
 
 /// Why the webhook cannot be used. No message has the URL, because it is often a secret.
@@ -150,14 +160,20 @@ impl Sender {
 
         let failure = result.as_ref().err();
         self.failures.inc_by(failure.is_some().into());
-        *self.last_failure.lock() = failure.map(|error| (Instant::now(), error.to_string()));
+        *self.last_failure.lock() = failure.map(|error| Failure {
+            at: Instant::now(),
+            reason: error.to_string(),
+        });
         result
     }
 
     /// Records that an event is not sent again.
     pub(crate) fn record_loss(&self, message: &Message, error: &WebhookError) {
         let reason = format!("an event {} was dropped, because {error}", message.kind);
-        *self.last_loss.lock() = Some((Instant::now(), reason));
+        *self.last_loss.lock() = Some(Failure {
+            at: Instant::now(),
+            reason,
+        });
     }
 
     /// Forgets the last lost event, after an operator has tested the webhook.
@@ -168,8 +184,9 @@ impl Sender {
     /// Why the last request has failed or an event was lost, if that was within the last hour.
     pub(crate) fn failure(&self) -> Option<String> {
         let failure = self.last_failure.lock().clone();
-        let (at, error) = failure.max(self.last_loss.lock().clone())?;
-        (at.elapsed() < FAILURE_SHOWN_FOR).then_some(error)
+        let loss = self.last_loss.lock().clone();
+        let newest = failure.max(loss)?;
+        (newest.at.elapsed() < FAILURE_SHOWN_FOR).then_some(newest.reason)
     }
 
     fn body(&self, cluster_id: u64, message: &Message) -> String {
@@ -267,20 +284,17 @@ async fn read_key(path: &Path) -> Result<hmac::Key, WebhookError> {
 /// Reads `Retry-After`, which has a number of seconds or a date.
 fn delay(value: &HeaderValue) -> Option<Duration> {
     let text = value.to_str().ok()?;
-    let until_date = || {
-        httpdate::parse_http_date(text)
-            .ok()?
-            .duration_since(SystemTime::now())
-            .ok()
-    };
-    text.parse()
-        .ok()
-        .map(Duration::from_secs)
-        .or_else(until_date)
+    if let Ok(seconds) = text.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+
+    let date = httpdate::parse_http_date(text).ok()?;
+    date.duration_since(SystemTime::now()).ok()
 }
 
-/// The text can have a reason that any deployer has written. In chat programs, `<!channel>`,
-/// `<users/all>` and `@all` notify everyone. A space of width zero after the sign prevents that.
+/// Disables mentions in a text. The text can have a reason that any deployer has written. In chat
+/// programs, `<!channel>`, `<users/all>` and `@all` notify everyone. A space of width zero after
+/// the sign prevents that.
 fn without_mentions(text: &str) -> String {
     text.replace('<', "<\u{200b}").replace('@', "@\u{200b}")
 }

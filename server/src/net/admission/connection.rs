@@ -33,7 +33,7 @@ pub(crate) struct Admission {
 pub(crate) struct Connection {
     pub(crate) admission: Arc<Admission>,
     pub(crate) client: Arc<ClientConnection>,
-    /// `None`: the client is no tenant.
+    /// The quota of the client. `None` if the client is no tenant.
     pub(crate) quota: Option<Arc<Quota>>,
     pub(crate) unsent: Unsent,
     /// Set when the first caller on the connection is admitted.
@@ -88,9 +88,11 @@ impl Connection {
         }
     }
 
-    /// Keeps `--wait` from succeeding: a caller that was turned away still uses its old routes.
+    /// Records that a caller was turned away. That keeps `--wait` from succeeding, because the
+    /// caller still uses its old routes.
     pub(super) fn record_shed(&self, protocol: Protocol) {
-        // Otherwise any client of the port could block all operators.
+        // An anonymous client is not recorded. Otherwise anyone who reaches the port could make the
+        // `--wait` of all operators fail.
         if self.client.subject != Subject::Anonymous {
             self.admission.callers.record_shed(protocol);
         }

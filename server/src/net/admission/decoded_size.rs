@@ -55,7 +55,8 @@ fn add_fields(bytes: &mut usize, mut message: &[u8], shape: &Shape, depth: usize
         let (number, wire_type) = decode_key(&mut message).ok()?;
         match shape.nested.iter().find(|(nested, _)| *nested == number) {
             Some((_, shape)) if wire_type == WireType::LengthDelimited => {
-                let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+                let encoded_length = decode_varint(&mut message).ok()?;
+                let length = usize::try_from(encoded_length).ok()?;
                 add_fields(bytes, message.split_off(..length)?, shape, depth + 1)?;
             }
             _ => skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?,

@@ -43,12 +43,12 @@ pub(crate) const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) fn connections_max(files: u64) -> usize {
     let own_files = OWN_FILES + http_connections_max(files, None) as u64;
     let connections = files - own_files.min(files / 2);
-    // Semaphores have a maximum, and the number of files may have none.
+    // The limit of open files can be infinite, but a semaphore has a maximum number of permits.
     connections.min(1 << 28) as usize
 }
 
-/// The HTTP port has permits of its own, so that probes and metrics work when the others are used
-/// up.
+/// Maximum number of connections of the HTTP port. That port has permits of its own, so that probes
+/// and metrics work when the other permits are used up.
 pub(crate) fn http_connections_max(files: u64, memory_limit: Option<usize>) -> usize {
     usize::try_from(files / 32)
         .unwrap_or(usize::MAX)
@@ -90,10 +90,12 @@ pub(crate) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(145);
 /// TCP keepalive detects hosts that disappeared before their first request. Pings begin after it.
 pub(crate) const TCP_KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
-/// A proxy may multiplex many callers.
+/// Maximum number of streams of a connection. It is high, because a proxy may multiplex many
+/// callers.
 pub(crate) const STREAMS_MAX: u32 = 4_096;
 
-/// An xDS client needs one stream, or one for each type of resources.
+/// Maximum number of streams of an xDS connection. A client needs one stream, or one for each type
+/// of resources.
 pub(crate) const XDS_STREAMS_MAX: u32 = 100;
 
 /// Request data that has arrived and is not read yet. h2 closes a connection that has more small
@@ -111,7 +113,8 @@ pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 // === One request ===
 
-/// A client can repeat a header with one byte.
+/// Maximum number of headers of a request. A limit on bytes is not enough, because an HTTP/2 client
+/// can repeat a header with one byte.
 pub(crate) const HEADERS_MAX: usize = 64;
 
 /// Maximum size of a message of a client: 10,000 leases with the longest names.
@@ -125,7 +128,8 @@ pub(crate) const JSON_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum memory of the fields of a decoded message, without their texts.
 pub(crate) const DECODED_BYTES_MAX: usize = 8 << 20;
 
-/// Compressed names can point to each other, so the time to decode grows faster than the size.
+/// Maximum size of a DNS query. Compressed names can point to each other, so the time to decode a
+/// query grows faster than its size.
 pub(crate) const DNS_QUERY_BYTES_MAX: usize = 1_232;
 
 /// Time in which a unary request must arrive completely.

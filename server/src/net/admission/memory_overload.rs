@@ -91,7 +91,8 @@ pub(super) fn refuse_new_callers(
     }
 
     connection.record_shed(protocol);
-    // An xDS client would keep the connection, and try only this replica again.
+    // An xDS client would keep the connection, and try only this replica again. So it is made to
+    // leave, unless the connection has had a subscription before.
     if matches!(protocol, Protocol::Xds) && connection.subscribed.get().is_none() {
         connection.client.leaving.cancel();
     }

@@ -20,10 +20,11 @@ use crate::net::admission::limits::{
 };
 use crate::net::admission::refusal::Refusal;
 
-/// Beyond the maximum of a [`Resource`], requests are refused. For the semaphores, they wait.
+/// The quota of one tenant. A request that would exceed the maximum of a [`Resource`] is refused. A
+/// request that finds one of the semaphores empty waits.
 #[derive(Debug)]
 pub(crate) struct Quota {
-    /// Indexed by [`Resource`].
+    /// The amount in use of each resource, indexed by [`Resource`].
     used: [AtomicUsize; 3],
     subscriptions_max: usize,
     running: Semaphore,
@@ -70,7 +71,7 @@ impl Quota {
     /// Waits until a change or a long read of this weight may run.
     pub(super) async fn wait_to_run(&self, weight: usize) -> Option<SemaphorePermit<'_>> {
         let weight = weight.min(RUNNING_MAX) as u32;
-        // It fails only for a closed semaphore.
+        // Acquiring fails only if the semaphore is closed.
         self.running.acquire_many(weight).await.ok()
     }
 

@@ -25,7 +25,7 @@ use crate::net::admission::limits::{
 use crate::net::admission::methods::{Api, Kind, Method};
 use crate::net::admission::refusal::Refusal;
 
-/// Allows 8,192 fields. The largest valid request has 1,000.
+/// The shape of any unary request. It allows 8,192 fields, and the largest valid request has 1,000.
 static REQUEST: Shape = Shape {
     field_bytes: 1_024,
     nested: &[],
@@ -95,7 +95,8 @@ where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
     let received = read_all(body, bytes_max, FRAME_HEAD_BYTES, check_one_message).await?;
-    // The first byte marks a compressed message, which tonic refuses.
+    // A first byte other than 0 marks a compressed message. That needs no check, because tonic
+    // refuses it without decoding.
     if let Some(([0, ..], message)) = received.split_first_chunk::<FRAME_HEAD_BYTES>() {
         decoded_size::check(message, &REQUEST)?;
     }

@@ -39,7 +39,8 @@ pub(crate) fn stack(
         // Nothing is read for a client that may not send the request.
         .layer_fn(|inner| Filter::new(inner, authorize))
         .layer_fn(|inner| Filter::new(inner, refuse_new_callers))
-        // Before the quota, because the weight of a request depends on its size.
+        // The body is read before the quota is charged, because the weight of a request depends on
+        // its size.
         .layer_fn(LimitBody)
         .layer_fn(ThrottleIdentity)
         .service(routes)

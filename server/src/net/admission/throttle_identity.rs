@@ -42,9 +42,14 @@ where
     }
 
     fn call(&mut self, call: Call<Body>) -> Self::Future {
-        // Other clients on the host of a probe must not make it fail.
-        let is_charged = |_: &Arc<Quota>| call.method.access != Access::Probe;
-        let Some(quota) = call.connection.quota.clone().filter(is_charged) else {
+        // A probe is not charged. It has no certificate, so it shares a quota with other clients on
+        // its host, and these must not make it fail.
+        let quota = if call.method.access == Access::Probe {
+            None
+        } else {
+            call.connection.quota.clone()
+        };
+        let Some(quota) = quota else {
             return Either::Left(self.0.call(call.request).map_err(never as fn(_) -> _));
         };
 

@@ -10,7 +10,8 @@ use crate::net::admission::limits::UNSENT_BYTES_MAX;
 /// Smaller frames are not counted, which saves an allocation. The send buffer bounds them.
 const COUNTED_BYTES_MIN: usize = 1 << 10;
 
-/// A view that many connections share counts for each of them.
+/// The number of unsent bytes of one connection. A view that many connections share counts for each
+/// of them.
 #[derive(Debug, Default)]
 pub(crate) struct Unsent(Arc<AtomicUsize>);
 

@@ -68,6 +68,7 @@ impl Opening {
         if let Progress::Http2(next) = self.progress {
             self.progress = self.read_frames(next);
         }
+        // The client has closed its side. The server gets all bytes, and then sees the end.
         if received.is_empty() {
             self.progress = Progress::Request;
         }
@@ -90,11 +91,14 @@ impl Opening {
             // is no TLS here.
             return Progress::Request;
         }
+        // The bytes may still become the preface. The preface contains an empty line, so the search
+        // below would take a part of it for an HTTP/1.1 head.
         if PREFACE.starts_with(&self.bytes) {
             return Progress::Connected;
         }
 
-        // Empty lines before a request are no request.
+        // A client may send empty lines before a request. They are skipped, because they would look
+        // like the end of a head.
         let first = self.bytes.iter().position(|byte| !b"\r\n".contains(byte));
         let start = searched.max(first.unwrap_or(self.bytes.len()));
         let has_head = self.bytes[start..]
@@ -167,6 +171,8 @@ fn shorten_authority(block: &mut [u8]) {
     let Some(comma) = value.iter().position(|byte| *byte == b',') else {
         return;
     };
+    // The value must keep its length. So the commas and colons of the further addresses become
+    // dots, which leaves only one colon in the authority.
     for byte in &mut value[comma..] {
         if !byte.is_ascii_alphanumeric() {
             *byte = b'.';

@@ -19,8 +19,8 @@ use crate::raft::transport::identify_at;
 /// Time between two rounds of requests.
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Asks the configured `addresses` for their cluster, again and again. Members are left out: Raft
-/// detects theirs.
+/// Asks the configured `addresses` for their cluster, again and again. Members are left out: a
+/// member of another cluster is detected by its Raft messages.
 pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
     let peers = &cluster.peers;
     let local = peers.local();
@@ -33,7 +33,7 @@ pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
         known.push(local.contact.address.clone());
 
         let others = addresses.iter().filter(|address| !known.contains(address));
-        let asked = others.map(|address| async move {
+        let requests = others.map(|address| async move {
             let answer =
                 identify_at(&local.dialer, address, 0, local.id, local.contact.disk_id).await;
             let cluster_id = answer.ok()?.cluster_id;
@@ -43,7 +43,7 @@ pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
                 cluster_id,
             })
         });
-        let found = join_all(asked).await.into_iter().flatten().next();
+        let found = join_all(requests).await.into_iter().flatten().next();
 
         let before = cluster.other_clusters.replace_peer(found.clone());
         if let Some(peer) = found

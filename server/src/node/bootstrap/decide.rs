@@ -75,6 +75,8 @@ pub(super) fn decide_new_cluster(
         founders.insert(*id, member);
     }
 
+    // Another founder may have created the cluster a moment earlier. If it did so from the same
+    // founders and disks, this replica writes the same first state.
     let all_answered = silent.is_empty() && reasons_to_wait.is_empty();
     let has_same_founders = |member: &IdentifyResponse| {
         member.cluster_id == cluster_id(&founders) && member.known_disk == replica.disk_id
@@ -121,24 +123,24 @@ fn founder_problem(
             "replica {id} at {address}, but replica {found} answers there: compare --id and --peers of both"
         ));
     }
+    // A replica that has a cluster is judged by that cluster, not by its list of founders.
     if answer.cluster_id != 0 {
         return None;
     }
 
-    let others: Vec<u64> = answer.founders.clone();
-    if others.iter().copied().eq(addresses.keys().copied()) {
+    let founders = &answer.founders;
+    if founders.iter().eq(addresses.keys()) {
         return None;
     }
-    Some(if others.is_empty() {
-        format!(
+    if founders.is_empty() {
+        return Some(format!(
             "replica {id}, which was started with --join: start it with the same --peers instead"
-        )
-    } else {
-        format!(
-            "replica {id} to be started with the same --peers: it names {}",
-            list(&others)
-        )
-    })
+        ));
+    }
+    Some(format!(
+        "replica {id} to be started with the same --peers: it names {}",
+        list(founders)
+    ))
 }
 
 /// Decides for a replica that creates no cluster: it joins as soon as a member knows it.
@@ -146,7 +148,7 @@ pub(super) fn decide_join(
     replica: &NewReplica,
     answers: &[IdentifyResult],
 ) -> Result<Decision, BootstrapError> {
-    let mut members = answers
+    let members = answers
         .iter()
         .flatten()
         .filter(|answer| answer.cluster_id != 0);
@@ -174,9 +176,18 @@ pub(super) fn decide_join(
         return Ok(Decision::Join(member.cluster_id));
     }
 
+    Ok(Decision::Wait(reason_to_wait(replica, answers)))
+}
+
+/// What a replica waits for while no member knows it with its current disk.
+fn reason_to_wait(replica: &NewReplica, answers: &[IdentifyResult]) -> String {
+    let mut members = answers
+        .iter()
+        .flatten()
+        .filter(|answer| answer.cluster_id != 0);
     let knows_other_disk = members.clone().find(|answer| answer.known_disk != 0);
     let NewReplica { id, address, .. } = replica;
-    Ok(Decision::Wait(match (knows_other_disk, members.next()) {
+    match (knows_other_disk, members.next()) {
         (Some(member), _) => format!(
             "`trimtab cluster readmit {id}`: the cluster at {} knows replica {id} with another \
              data directory. If that one is not lost, start the replica with it instead",
@@ -199,7 +210,7 @@ pub(super) fn decide_join(
                 .collect();
             format!("a member to answer: {}", problems.join("; "))
         }
-    }))
+    }
 }
 
 fn list(ids: &[u64]) -> String {

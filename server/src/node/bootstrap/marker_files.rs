@@ -29,6 +29,8 @@ impl MarkerFiles {
     /// Moves the data of a registry that was given up to a subdirectory. Call it at the start, when
     /// no file is open. After a crash, the next start completes the move.
     pub fn archive_data(&self) -> io::Result<()> {
+        // A registry was given up only if both markers exist: it is new, and there are members to
+        // rejoin. `NEW` is removed last, so an interrupted move is repeated.
         let Some(cluster_id) = self.read(NEW)? else {
             return Ok(());
         };

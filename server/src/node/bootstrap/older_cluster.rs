@@ -38,8 +38,8 @@ pub(crate) async fn watch_for_members(
     let mut contacts = cluster.other_clusters.members();
 
     if markers.is_new(local.cluster_id) {
-        let known = until_known(&cluster.raft, local, &mut contacts);
-        let written = match timeout(GIVE_UP_WITHIN, known).await {
+        let former_cluster = until_known(&cluster.raft, local, &mut contacts);
+        let marker_update = match timeout(GIVE_UP_WITHIN, former_cluster).await {
             Ok(Some((member, members))) => match markers.write_rejoin(&members) {
                 Ok(()) => {
                     log_return(&member, local, &markers);
@@ -48,9 +48,10 @@ pub(crate) async fn watch_for_members(
                 }
                 Err(error) => Err(error),
             },
+            // The registry is in use or the time is over, so this cluster is kept for good.
             Ok(None) | Err(_) => markers.remove_new(),
         };
-        if let Err(error) = written {
+        if let Err(error) = marker_update {
             warn!(%error, "cannot write to the data directory");
         }
     }
@@ -79,7 +80,8 @@ async fn until_known(
         match is_in_use(handle).await {
             Ok(true) => return None,
             Ok(false) => {}
-            // Try again with the member's next message.
+            // It is unknown whether the registry is in use, so it is not given up. The member's
+            // next message repeats the check.
             Err(_) => continue,
         }
 
@@ -107,14 +109,14 @@ async fn is_in_use(handle: &Handle) -> Result<bool, ProposeError> {
 /// message may be older than its removal.
 async fn members_if_known(member: &OtherMember, local: &LocalReplica) -> Option<Vec<String>> {
     let disk_id = local.contact.disk_id;
-    let asked = identify_at(
+    let request = identify_at(
         &local.dialer,
         &member.address,
         member.id,
         member.receiver,
         disk_id,
     );
-    let answer = asked.await.ok()?;
+    let answer = request.await.ok()?;
 
     let is_known = answer.cluster_id == member.cluster_id && answer.known_disk != 0;
     is_known.then(|| members_of(member, answer.voters))

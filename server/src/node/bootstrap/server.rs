@@ -90,8 +90,12 @@ impl BootstrapServer {
                 .as_ref()
                 .is_some_and(|member| member.cluster_id != own_cluster_id)
         };
-        let contacted = timeout(wait, contact.wait_for(is_other)).await;
-        contacted.ok()?.ok()?.clone()
+        let result = timeout(wait, contact.wait_for(is_other)).await;
+        let Ok(Ok(member)) = result else {
+            // No member has sent a message in time, or the server has ended.
+            return None;
+        };
+        member.clone()
     }
 
     /// Replaces the answer to `Identify`.

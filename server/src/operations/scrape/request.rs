@@ -24,7 +24,8 @@ use trimtab_registry::instance::{Instance, Protocol};
 use trimtab_tls::connect::{ClientStream, handshake};
 use trimtab_tls::{Credentials, Expected, Identity};
 
-/// A lookup keeps its thread after the time limit of its scrape.
+/// The most DNS lookups at once. A lookup cannot be cancelled, and keeps its thread after its
+/// scrape has timed out. Without a limit, slow lookups could take all blocking threads.
 const LOOKUPS_MAX: usize = 16;
 
 /// Bounds the headers, and the work between two yields.
@@ -54,8 +55,8 @@ pub(super) struct Connector {
     lookups: Arc<Semaphore>,
 }
 
-/// The tasks of one connection. That of HTTP/2 would otherwise wait for an endpoint that never
-/// reads.
+/// Runs the tasks of one connection, so that they can be cancelled together. The task of an HTTP/2
+/// connection would otherwise keep waiting for an endpoint that never reads.
 #[derive(Clone, Debug, Default)]
 struct Tasks(CancellationToken);
 
@@ -72,11 +73,14 @@ impl Endpoint {
             .get(metrics_endpoint::KEY)
             .ok_or(ScrapeError::NoEndpoint)?;
 
-        let parsed =
-            metrics_endpoint::parse(named).zip(instance.address().as_str().rsplit_once(':'));
-        let ((port, path), (host, own_port)) = parsed.ok_or(ScrapeError::InvalidEndpoint)?;
-        let port = port.map_or(own_port.to_owned(), |port| port.to_string());
-        let is_registered_port = port == own_port;
+        let (port, path) = metrics_endpoint::parse(named).ok_or(ScrapeError::InvalidEndpoint)?;
+        let (host, registered_port) = instance
+            .address()
+            .as_str()
+            .rsplit_once(':')
+            .ok_or(ScrapeError::InvalidEndpoint)?;
+        let port = port.map_or(registered_port.to_owned(), |port| port.to_string());
+        let is_registered_port = port == registered_port;
         let identity = match instance.tls_identity() {
             Some(identity) if is_registered_port => Some(identity.as_str().into()),
             _ => None,

@@ -29,7 +29,7 @@ impl AtomicFile {
         }
 
         let path = &link_target(path).map_err(failed("follow the link", path))?;
-        // In the same directory, because a rename cannot cross file systems.
+        // The temporary file is in the same directory, because a rename cannot cross file systems.
         let file = tempfile::Builder::new()
             .prefix(".trimtab-")
             .suffix(".partial")
@@ -79,7 +79,8 @@ impl AtomicFile {
 
 /// The file that `path` leads to. It need not exist.
 fn link_target(path: &Path) -> io::Result<PathBuf> {
-    // The system refuses loops, and links of other users in shared directories.
+    // Let the system follow the link first. It refuses loops and may refuse links of other users in
+    // shared directories, and following the link by hand below would skip that protection.
     if path.is_symlink() {
         path.try_exists()?;
     }

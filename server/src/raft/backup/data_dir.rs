@@ -147,7 +147,8 @@ fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), String>
             registry.skip(at);
             continue;
         };
-        // Nothing waits for the result.
+        // A rejected command is no error here: the replicas reject it in the same way, and no
+        // caller waits for the result.
         let _ = registry.apply(at, &command);
     }
     Ok(())

@@ -44,7 +44,8 @@ impl SnapshotFile {
             reason: error.to_string(),
         })?;
 
-        // The file may come from a stranger. The checksum proves nothing.
+        // The version is printed, so it is made safe to print. The file may come from a stranger,
+        // who can compute a valid checksum for any content.
         header.version = chosen_name(&header.version);
         Ok(Self {
             header,
@@ -73,7 +74,8 @@ fn read_bounded(source: impl Read, length: u64, path: &Path) -> Result<Bytes, Ba
     }
 
     let mut content = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
-    // Pipes and devices report no length.
+    // Pipes and devices report no length, so the read is limited too. One byte above the limit is
+    // enough to show that the source is too large.
     let mut bounded = source.take(FILE_BYTES_MAX + 1);
     bounded.read_to_end(&mut content).map_err(failed(path))?;
     if content.len() as u64 > FILE_BYTES_MAX {

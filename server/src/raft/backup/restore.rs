@@ -61,6 +61,7 @@ pub fn restore(
     check_empty(directory)?;
 
     let mut registry = snapshot.state.registry;
+    // Clients would refuse a replica whose identity the restored registry has revoked.
     let own_role = Role::Replica(Some(options.replica_id));
     let is_own = |identity: &text::Identity| {
         RoleMapping::builtin(&identity.as_str().into()).as_ref() == Some(&own_role)
@@ -136,6 +137,7 @@ fn check_empty(directory: &Path) -> Result<(), BackupError> {
     };
 
     let found = entry.map_err(failed)?.file_name();
+    // The remains of an interrupted restore or of a lost log have a more helpful error.
     check_complete(directory)?;
     Err(BackupError::NotEmpty {
         directory: directory.to_owned(),

@@ -16,7 +16,7 @@ use crate::tasks::ticks;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Longer than an election takes.
+/// After this time without a leader, the quorum counts as lost. An election takes less.
 const ELECTION_TIME: Duration = Duration::from_secs(2);
 
 impl Handle {
@@ -60,17 +60,21 @@ impl Handle {
         loop {
             let now = Instant::now();
             let consensus = status.borrow().clone();
-            leaderless_since = (!consensus.has_leader()).then(|| leaderless_since.unwrap_or(now));
+            leaderless_since = holds_since(!consensus.has_leader(), leaderless_since, now);
 
-            // A replica that starts has no clients yet.
+            // A replica that has not caught up since its start is not ready anyway. It has no
+            // clients to send away, so it counts as current and asks no other replica.
             let is_current = !consensus.caught_up || self.leader_if_current().is_some();
             let must_ask = check.observe(now - began, is_current, consensus.is_leader());
-            asks_since = must_ask.then(|| asks_since.unwrap_or(now));
+            asks_since = holds_since(must_ask, asks_since, now);
             if let Some(since) = asks_since {
+                // Ask at once, and then with each tick. An answer also wakes this loop, so asking
+                // at each wake-up would send heartbeats without a pause.
                 if is_tick || since == now {
                     self.inner.peers.refresh_table();
                 }
-                // An older answer may name the leader before the last election.
+                // Only answers to heartbeats that were sent since the asking began count. An older
+                // answer may name the leader from before the last election.
                 if let Some((at, leader)) = self.leader_of_others()
                     && at >= since
                 {
@@ -123,7 +127,14 @@ impl Handle {
     }
 }
 
-/// The status changes with each command, but the health depends only on a few of its fields.
+/// The time since which a condition has held without a break. `earlier` is the result of the last
+/// check. `None` if the condition does not hold now.
+fn holds_since(holds: bool, earlier: Option<Instant>, now: Instant) -> Option<Instant> {
+    if holds { earlier.or(Some(now)) } else { None }
+}
+
+/// Waits until a field of the status that matters for the health differs from `known`. The other
+/// fields change with each command, and would wake the check far too often.
 async fn health_may_change(status: &mut watch::Receiver<ConsensusStatus>, known: &ConsensusStatus) {
     let fields = |status: &ConsensusStatus| {
         (
@@ -137,6 +148,7 @@ async fn health_may_change(status: &mut watch::Receiver<ConsensusStatus>, known:
         .await
         .is_err()
     {
+        // Raft has stopped, so the status is final. Returning would make the caller spin.
         pending().await
     }
 }

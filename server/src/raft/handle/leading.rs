@@ -18,6 +18,7 @@ impl Handle {
                 return;
             };
 
+            // Work that returns early is not started again in the same term.
             let work = async {
                 work(term).await;
                 std::future::pending().await
@@ -28,6 +29,8 @@ impl Handle {
                     .await
                     .is_ok()
             };
+            // The end of the term is polled first, so that the work takes no step after that is
+            // known.
             let continues: bool = tokio::select! {
                 biased;
                 continues = ended => continues,

@@ -41,7 +41,8 @@ impl Handle {
             return Ok(false);
         };
 
-        // Callers read the members from the status.
+        // The answer is sent during a round, and the status is published after it. Callers read the
+        // new members from the status, so wait until the status includes the change.
         let mut status = self.inner.status.clone();
         let is_shown = |status: &ConsensusStatus| status.applied >= index || status.fatal.is_some();
         match timeout_at(deadline, status.wait_for(is_shown)).await {
@@ -55,19 +56,20 @@ impl Handle {
         let (reply, answer) = oneshot::channel();
         self.queue(Input::TransferLeadership(to, reply), Priority::High)
             .map_err(|_| LeaderTransferError::NotLeader)?;
-        answer.await.map_err(|_| LeaderTransferError::NotLeader)??;
+        let has_begun = answer.await.map_err(|_| LeaderTransferError::NotLeader)?;
+        has_begun?;
 
         let own_id = self.id();
         if to == Some(own_id) {
             return Ok(own_id);
         }
         let mut status = self.inner.status.clone();
-        let taken = status.wait_for(|status| {
+        let successor_leads = status.wait_for(|status| {
             let leader = status.leader().filter(|leader| *leader != own_id);
             leader.is_some_and(|leader| to.is_none_or(|to| to == leader))
         });
         // The guard must not outlive this statement: it cannot cross an await.
-        let leader = match timeout(LEADER_TIMEOUT, taken).await {
+        let leader = match timeout(LEADER_TIMEOUT, successor_leads).await {
             Ok(Ok(status)) => status.leader(),
             Ok(Err(_)) | Err(_) => None,
         };
@@ -77,7 +79,7 @@ impl Handle {
 
     /// Stops this replica, which was removed and is not needed any more.
     pub fn removed(&self) {
-        // If the queue is full, the caller repeats it.
+        // A full queue is no problem: the caller calls this again until the replica has stopped.
         let _ = self.inner.inputs.try_send(Input::Removed);
     }
 }

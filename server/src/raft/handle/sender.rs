@@ -44,18 +44,26 @@ impl Handle {
             )
         };
 
-        let is_configured = || !was_member && self.inner.peers.is_configured(id);
-        if *named != Some(sender)
-            && !is_configured()
-            && !self.is_named_by_member(id).await.unwrap_or(may_be_replaced)
-        {
-            return Err(MessageError::NotAMember { from: id });
+        // The stream has been checked already.
+        if *named == Some(sender) {
+            return Ok(());
+        }
+
+        // The settings may still list a member that was removed, so they do not count for a former
+        // member.
+        let is_configured = !was_member && self.inner.peers.is_configured(id);
+        if !is_configured {
+            // If no member answers, all of them may have been replaced: see the module's comment.
+            let is_accepted = self.is_named_by_member(id).await.unwrap_or(may_be_replaced);
+            if !is_accepted {
+                return Err(MessageError::NotAMember { from: id });
+            }
         }
         *named = Some(sender);
         Ok(())
     }
 
-    /// Whether another member names this replica as a voter. Only voters lead or ask for votes.
+    /// Whether another member names replica `id` as a voter. Only voters lead or ask for votes.
     /// `None`: no member answers.
     async fn is_named_by_member(&self, id: u64) -> Option<bool> {
         let peers = &self.inner.peers;

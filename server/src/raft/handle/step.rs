@@ -23,20 +23,20 @@ const INSTALL_ATTEMPTS: u32 = 100;
 impl Handle {
     /// Checks that a message is addressed to this replica, cluster and data directory.
     pub fn check_receiver(&self, to: Identity) -> Result<(), MessageError> {
-        let own = self.inner.identity;
-        if (to.replica_id, to.cluster_id) != (own.replica_id, own.cluster_id) {
+        let local = self.inner.identity;
+        if (to.replica_id, to.cluster_id) != (local.replica_id, local.cluster_id) {
             return Err(MessageError::Misdirected {
                 found: to.replica_id,
                 found_cluster: to.cluster_id,
-                expected: own.replica_id,
-                expected_cluster: own.cluster_id,
+                expected: local.replica_id,
+                expected_cluster: local.cluster_id,
             });
         }
-        if to.disk_id != own.disk_id {
+        if to.disk_id != local.disk_id {
             return Err(MessageError::OtherDisk {
-                id: own.replica_id,
+                id: local.replica_id,
                 found: to.disk_id,
-                expected: own.disk_id,
+                expected: local.disk_id,
             });
         }
         Ok(())
@@ -60,20 +60,21 @@ impl Handle {
             .collect::<Result<Vec<_>, _>>()?;
         let count = messages.len() as u64;
 
-        // A leader knows all members. Other replicas answer every sender of the current term, even
-        // if they know its id with another disk.
+        // A follower may have missed a change of members. So it answers a leader or candidate of
+        // the current or a later term, even if it knows that id with another disk. A leader knows
+        // all members, and answers only their disks.
         let (term, leads) = {
             let status = self.inner.status.borrow();
             (status.term, status.is_leader())
         };
-        let is_new = messages
+        let may_lead = messages
             .iter()
             .any(|message| counts_from_any_sender(message.get_msg_type()) && message.term >= term);
         let contact = Member {
             address: request.from_address,
             disk_id: request.from_disk,
         };
-        let answer = if is_new && !leads {
+        let answer = if may_lead && !leads {
             AnswerTo::AnyDisk
         } else {
             AnswerTo::KnownDisk
@@ -101,12 +102,15 @@ impl Handle {
         message::check(&message)?;
         let message = self.check_address(message.from, message)?;
 
-        let decoded = spawn_blocking(move || {
+        let decoding = spawn_blocking(move || {
             let state = read_message(&message)?;
             Ok::<_, MessageError>((message, state))
         });
-        let (message, state) = decoded.await.map_err(|_| self.not_delivered())??;
+        let decoded = decoding.await.map_err(|_| self.not_delivered())?;
+        let (message, state) = decoded?;
 
+        // Unlike other messages, a snapshot waits for room in the queue. If it were dropped, the
+        // leader would have to send all of it again.
         let mut input = Input::Install {
             from_disk,
             message: Box::new(message),

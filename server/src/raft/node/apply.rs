@@ -19,6 +19,8 @@ impl Replica {
         let entries = ready.take_entries();
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
 
+        // Raft asks for a sync only for new entries, a snapshot, a term or a vote. A commit index
+        // that covers a change of members must be durable too.
         let commits_member_change =
             self.owes_commit || self.commits_member_change(ready.committed_entries());
         let save = (ready.must_sync() || commits_member_change).then(|| Save {
@@ -36,11 +38,13 @@ impl Replica {
         self.describe_log(&mut messages);
         self.describe_log(&mut messages_after_save);
         if commits_member_change {
-            // No replica may learn of the change before its commit index is on this disk.
-            let first = mem::take(&mut self.messages_awaiting_commit)
+            // No replica may learn of the change before its commit index is on this disk. So the
+            // messages that are usually sent at once also wait for the save, behind those that the
+            // last round held back.
+            let held_back = mem::take(&mut self.messages_awaiting_commit)
                 .into_iter()
                 .chain(messages.drain(..));
-            messages_after_save.splice(0..0, first);
+            messages_after_save.splice(0..0, held_back);
         }
 
         let batch = Batch {
@@ -63,6 +67,8 @@ impl Replica {
         let not_saved = self.saved_commit + 1..=self.hard_state.commit;
         let leads = self.node.raft.state == StateRole::Leader;
         let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
+        // A leader announces a commit index before Raft returns all entries up to it, so the leader
+        // also checks the index of its pending change.
         let commits_pending = leads && not_saved.contains(&self.node.raft.pending_conf_index);
         commits_pending
             || committed
@@ -81,18 +87,21 @@ impl Replica {
             return Ok(effects);
         };
 
-        let mut applied = None;
+        let mut last_applied = None;
         if let Some(snapshot) = round.snapshot {
-            applied = Some(snapshot.get_metadata().index);
+            last_applied = Some(snapshot.get_metadata().index);
             self.install(snapshot)?;
             effects.restored = true;
             effects.members_changed = true;
         }
-        self.received = None;
+        // If Raft has ignored the last snapshot message, its content is not needed any more.
+        self.received_snapshot = None;
 
         self.log_bytes_since_snapshot += round.entries.iter().map(size_of).sum::<u64>();
         self.node.mut_store().append(round.entries);
 
+        // Tell Raft that the entries are durable. On a leader this can commit more entries, which
+        // Raft returns in `light` with the messages that announce them.
         let mut committed = round.ready.take_committed_entries();
         let reads = round.ready.take_read_states();
         let mut light = self.node.advance_append(round.ready);
@@ -110,12 +119,12 @@ impl Replica {
         }
 
         for entry in committed {
-            applied = Some(entry.index);
+            last_applied = Some(entry.index);
             self.log_hashes.push(&entry);
             self.apply(entry, &mut effects)?;
         }
-        if let Some(applied) = applied {
-            self.node.advance_apply_to(applied);
+        if let Some(index) = last_applied {
+            self.node.advance_apply_to(index);
         }
 
         if self.is_removed() {
@@ -123,13 +132,11 @@ impl Replica {
         }
         self.confirm_change(&mut effects);
 
-        effects.reads = reads
-            .into_iter()
-            .filter_map(|read| {
-                let id = self.own_read(&read.request_ctx)?;
-                Some((id, read.index))
-            })
-            .collect();
+        for read in reads {
+            if let Some(id) = self.local_read_id(&read.request_ctx) {
+                effects.reads.push((id, read.index));
+            }
+        }
 
         let role_state = RoleState {
             leads_up_to_date: self.leads_up_to_date(),
@@ -153,7 +160,8 @@ impl Replica {
             index: entry.index,
             source,
         })?;
-        // The first entry of a new leader has no command.
+        // An empty entry, such as the first one of a new leader, has no command. Neither has a
+        // proposal that was appended in a later term than its own. Both only advance the position.
         let Some(command) = command else {
             self.registry.skip(at);
             return Ok(());

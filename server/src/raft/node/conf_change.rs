@@ -5,10 +5,10 @@
 //! leader, or the next one, ends it automatically.
 //!
 //! A change is complete when a majority of the new voters have its commit index on disk. A replica
-//! without it counts votes by the old members. If the leader failed then, the others might not
-//! reach a majority of the old voters. The new configuration must tolerate that failure. So the
-//! leader appends an empty entry when it has applied a change. A replica that stores this entry
-//! also stores that the change before it is committed.
+//! without that commit index counts votes by the old members. If the leader failed then, the others
+//! might not reach a majority of the old voters. The new configuration must tolerate that failure.
+//! So the leader appends an empty entry when it has applied a change. A replica that stores this
+//! entry also stores that the change before it is committed.
 
 use std::collections::BTreeMap;
 
@@ -23,14 +23,20 @@ use crate::raft::conf_change::{
 use trimtab_registry::event::Event;
 use trimtab_registry::text::Identity;
 
-/// The steps of a change, and the members that it adds.
-type Steps = (Vec<(ConfChangeType, u64)>, BTreeMap<u64, Member>);
+/// A change of members that has passed the leader's checks.
+struct CheckedChange {
+    /// What Raft does, and to which replica.
+    steps: Vec<(ConfChangeType, u64)>,
+    /// The members that the change adds, by id.
+    added: BTreeMap<u64, Member>,
+}
 
-/// See [`Replica::confirm_change`].
+/// A change that this leader has applied, until a majority has stored that it is committed. See
+/// [`Replica::confirm_change`].
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedChange {
     /// The proposals of the change, and the index at which each was applied.
-    marks: Vec<(ProposalId, u64)>,
+    proposals: Vec<(ProposalId, u64)>,
     /// The index of the empty entry after the change.
     confirmed_by: Option<u64>,
 }
@@ -70,7 +76,7 @@ impl Replica {
     /// change. Then nothing was done.
     pub fn propose_change(
         &mut self,
-        mark: ProposalId,
+        proposal_id: ProposalId,
         change: &Change,
         record: Record,
     ) -> Result<ChangeProposal, ChangeError> {
@@ -93,14 +99,15 @@ impl Replica {
             }
             Change::RemoveDisk { .. } => None,
         };
-        let Some((steps, added)) = checked else {
+        // A check returns `None` if the change was made before, so a request can be repeated.
+        let Some(CheckedChange { steps, added }) = checked else {
             return Ok(ChangeProposal::Unchanged);
         };
 
         let logged = Logged::new(&steps, added, Some(record));
         let mut entry = Entry {
             data: logged.to_bytes(),
-            context: Bytes::copy_from_slice(&mark.to_bytes()),
+            context: Bytes::copy_from_slice(&proposal_id.to_bytes()),
             ..Entry::default()
         };
         entry.set_entry_type(EntryType::EntryConfChangeV2);
@@ -110,7 +117,8 @@ impl Replica {
         message.set_entries(vec![entry]);
         self.node.step(message).map_err(|_| ChangeError::Full)?;
 
-        // If another change is pending, Raft appends an empty entry instead.
+        // If another change is pending, Raft appends an empty entry instead and reports no error.
+        // Only the index of the pending change shows whether the new entry is this change.
         if self.node.raft.pending_conf_index == self.last_index() {
             Ok(ChangeProposal::Appended)
         } else {
@@ -147,8 +155,8 @@ impl Replica {
             .max_by_key(|id| (self.peer_activity.is_reachable(*id), self.matched(*id)))
     }
 
-    /// The number of entries that a member lacks, as far as this leader knows. If it knows nothing
-    /// of the member, the length of the log.
+    /// The number of entries that a member lacks, as far as this leader knows. A member of which
+    /// the leader knows nothing lacks the whole log.
     pub fn lag_of(&self, id: u64) -> u64 {
         self.last_index().saturating_sub(self.matched(id))
     }
@@ -158,7 +166,7 @@ impl Replica {
         progress.map_or(0, |progress| progress.matched)
     }
 
-    fn check_add(&self, id: u64, member: &Member) -> Result<Option<Steps>, ChangeError> {
+    fn check_add(&self, id: u64, member: &Member) -> Result<Option<CheckedChange>, ChangeError> {
         let members = self.membership();
         if members.has(id, member.disk_id) {
             return Ok(None);
@@ -186,21 +194,29 @@ impl Replica {
                 max: MEMBERS_MAX,
             });
         }
-        let added = [(id, member.clone())].into();
-        Ok(Some((vec![(ConfChangeType::AddLearnerNode, id)], added)))
+        Ok(Some(CheckedChange {
+            steps: vec![(ConfChangeType::AddLearnerNode, id)],
+            added: [(id, member.clone())].into(),
+        }))
     }
 
-    fn check_promote(&self, id: u64, replacing: Option<u64>) -> Result<Option<Steps>, ChangeError> {
+    fn check_promote(
+        &self,
+        id: u64,
+        replacing: Option<u64>,
+    ) -> Result<Option<CheckedChange>, ChangeError> {
         let mut voters = self.roles().voters.clone();
         if self.membership().get(id).is_none() {
             return Err(ChangeError::NotAMember { id });
         }
         if voters.contains(&id) {
-            return if replacing.is_some_and(|replaced| self.membership().get(replaced).is_some()) {
-                Err(ChangeError::VotesAlready { id })
-            } else {
-                Ok(None)
-            };
+            // The request is a repetition, unless the voter that it replaces is still a member.
+            let replaces_member =
+                replacing.is_some_and(|replaced| self.membership().get(replaced).is_some());
+            if replaces_member {
+                return Err(ChangeError::VotesAlready { id });
+            }
+            return Ok(None);
         }
 
         if let Some(replaced) = replacing {
@@ -230,10 +246,13 @@ impl Replica {
 
         let mut steps = vec![(ConfChangeType::AddNode, id)];
         steps.extend(replacing.map(|replaced| (ConfChangeType::RemoveNode, replaced)));
-        Ok(Some((steps, [].into())))
+        Ok(Some(CheckedChange {
+            steps,
+            added: BTreeMap::new(),
+        }))
     }
 
-    fn check_remove(&self, id: u64, force: bool) -> Result<Option<Steps>, ChangeError> {
+    fn check_remove(&self, id: u64, force: bool) -> Result<Option<CheckedChange>, ChangeError> {
         if self.membership().get(id).is_none() {
             return if self.membership().is_former_member(id) {
                 Ok(None)
@@ -255,7 +274,10 @@ impl Replica {
             self.check_quorum(&voters)?;
         }
         let steps = vec![(ConfChangeType::RemoveNode, id)];
-        Ok(Some((steps, [].into())))
+        Ok(Some(CheckedChange {
+            steps,
+            added: BTreeMap::new(),
+        }))
     }
 
     /// Checks that enough of `voters` are reachable to form a quorum.
@@ -316,11 +338,12 @@ impl Replica {
         }
 
         if self.role() == Role::Leader {
-            let mark = ProposalId::from_bytes(&entry.context);
+            let proposal_id = ProposalId::from_bytes(&entry.context);
             let unconfirmed_change = self.unconfirmed_change.get_or_insert_default();
-            if let Some(mark) = mark {
-                unconfirmed_change.marks.push((mark, index));
+            if let Some(proposal_id) = proposal_id {
+                unconfirmed_change.proposals.push((proposal_id, index));
             }
+            // Only an empty entry that is appended after this change can confirm it.
             unconfirmed_change.confirmed_by = None;
         }
         Ok(())
@@ -329,30 +352,35 @@ impl Replica {
     /// Makes a majority of the voters store that the applied change is committed. For a new leader
     /// its first entry is enough: it follows all changes that the leader had applied.
     pub(super) fn confirm_change(&mut self, effects: &mut Effects) {
-        let leads = self.role() == Role::Leader;
-        let is_joint = self.members.is_joint();
+        if self.role() != Role::Leader {
+            self.unconfirmed_change = None;
+            return;
+        }
+
         let applied = self.applied();
-        match &mut self.unconfirmed_change {
-            Some(_) if !leads => self.unconfirmed_change = None,
-            Some(unconfirmed_change) if unconfirmed_change.confirmed_by.is_none() && !is_joint => {
+        let Some(change) = &mut self.unconfirmed_change else {
+            return;
+        };
+        match change.confirmed_by {
+            // Raft ends a joint configuration with another change. The empty entry must follow that
+            // one.
+            None if self.members.is_joint() => {}
+            None => {
                 let mut message = Message::default();
                 message.set_msg_type(MessageType::MsgPropose);
                 message.from = self.node.raft.id;
                 message.set_entries(vec![Entry::default()]);
-                // Refused during a transfer of the leadership. Then the next leader does it.
+                // Raft refuses the entry during a transfer of the leadership. Then the first entry
+                // of the next leader confirms the change, or a later round tries again.
                 if self.node.step(message).is_ok() {
-                    unconfirmed_change.confirmed_by = Some(self.node.raft.raft_log.last_index());
+                    change.confirmed_by = Some(self.node.raft.raft_log.last_index());
                 }
             }
-            Some(unconfirmed_change)
-                if unconfirmed_change
-                    .confirmed_by
-                    .is_some_and(|by| by <= applied) =>
-            {
-                effects.changed.append(&mut unconfirmed_change.marks);
+            Some(index) if index <= applied => {
+                effects.changed.append(&mut change.proposals);
                 self.unconfirmed_change = None;
             }
-            Some(_) | None => {}
+            Some(_) => {}
         }
     }
 
@@ -363,6 +391,8 @@ impl Replica {
             return;
         }
 
+        // While other messages wait for the commit index to be written, the resignation waits
+        // behind them. The successor should learn of the commit before it starts its election.
         let resignation = self.resignation();
         let outgoing = if self.owes_commit {
             &mut self.messages_awaiting_commit
@@ -372,7 +402,7 @@ impl Replica {
         outgoing.extend(resignation);
 
         let term = self.term();
-        self.node.raft.become_follower(term, 0);
+        self.node.raft.become_follower(term, INVALID_ID);
     }
 
     pub(super) fn set_membership(&mut self, membership: Membership) {

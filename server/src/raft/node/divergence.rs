@@ -7,8 +7,8 @@
 //!
 //! A difference does not show which of the two has the majority. So the receiver first only ignores
 //! that leader, which is always safe in Raft. A leader that the majority ignores steps down within
-//! two election timeouts. If it goes on for twice that time, it has a quorum without this replica,
-//! and this replica stops.
+//! two election timeouts. If the leader keeps sending for twice that time, it has a quorum without
+//! this replica, and this replica stops.
 
 use raft::eraftpb::LeaderLog;
 
@@ -26,7 +26,20 @@ const FORGET_AFTER_TIMEOUTS: usize = 120;
 const REPORT_AFTER_TICKS: usize = 3;
 
 /// A leader and its term.
-type Leadership = (u64, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Leadership {
+    leader: u64,
+    term: u64,
+}
+
+impl Leadership {
+    fn from_message(message: &Message) -> Self {
+        Self {
+            leader: message.from,
+            term: message.term,
+        }
+    }
+}
 
 /// The results of comparing this log with those of leaders.
 #[derive(Debug)]
@@ -42,10 +55,10 @@ pub(super) struct Divergence {
 struct Ignored {
     leadership: Leadership,
     difference: Difference,
-    /// The number of ticks in which it sent messages. Time without messages says nothing about its
-    /// quorum.
+    /// The number of ticks in which the leader sent messages. Time without messages says nothing
+    /// about its quorum.
     active_ticks: usize,
-    /// Ticks since its last message.
+    /// Ticks since the leader's last message.
     silent_ticks: usize,
 }
 
@@ -95,14 +108,17 @@ impl Divergence {
         });
 
         ignored.difference = difference;
-        ignored.active_ticks += usize::from(ignored.silent_ticks > 0);
+        // Only the first message of a tick counts, so that the count measures time.
+        if ignored.silent_ticks > 0 {
+            ignored.active_ticks += 1;
+        }
         ignored.silent_ticks = 0;
         ignored.active_ticks > STOP_AFTER_TIMEOUTS * self.election_ticks
     }
 
     fn has_other_entries(&self, leadership: Leadership) -> bool {
         self.ignored.as_ref().is_some_and(|ignored| {
-            (ignored.leadership, ignored.difference) == (leadership, Difference::OtherEntries)
+            ignored.leadership == leadership && ignored.difference == Difference::OtherEntries
         })
     }
 }
@@ -114,13 +130,14 @@ impl Replica {
         let ignored = self.divergence.ignored.as_ref()?;
         let is_certain = ignored.difference == Difference::OtherEntries
             || ignored.active_ticks >= REPORT_AFTER_TICKS;
-        is_certain.then_some(ignored.leadership.0)
+        is_certain.then_some(ignored.leadership.leader)
     }
 
     /// Adds the description of this log to the messages that this replica sends as a leader.
     pub(super) fn describe_log(&self, messages: &mut [Message]) {
         for message in messages {
-            // An entry that the receiver probably has.
+            // The hash must end at an entry that the receiver probably has, or the receiver cannot
+            // compare it. Hashes exist only for applied entries.
             let index = match message.get_msg_type() {
                 MessageType::MsgAppend | MessageType::MsgSnapshot => message.index,
                 MessageType::MsgHeartbeat => message.commit,
@@ -148,14 +165,14 @@ impl Replica {
             _ => return Ok(true),
         };
 
-        let leadership = (message.from, message.term);
+        let leadership = Leadership::from_message(message);
         let Some(difference) = self.difference(message, log) else {
             self.divergence.accept(leadership);
             self.own_progress.leader_index = log.last_index;
             return Ok(true);
         };
 
-        let reported = self.contradicted_by();
+        let reported_before = self.contradicted_by();
         if self.divergence.ignore(leadership, difference) {
             return Err(FatalError::Diverged {
                 id: self.id(),
@@ -165,7 +182,7 @@ impl Replica {
         }
 
         if let Some(leader) = self.contradicted_by()
-            && reported != Some(leader)
+            && reported_before != Some(leader)
         {
             tracing::error!(
                 leader,
@@ -177,9 +194,12 @@ impl Replica {
     }
 
     fn difference(&self, message: &Message, log: LeaderLog) -> Option<Difference> {
-        let leadership = (message.from, message.term);
+        let leadership = Leadership::from_message(message);
         let hashes = log.hash.zip(self.log_hashes.at(log.hash_index));
-        // The term is known for some entries whose hash is not.
+        let has_other_hash =
+            hashes.is_some_and(|(leader_hash, local_hash)| leader_hash != local_hash);
+        // Only the hashes of recent entries are kept, but the log may still have the term of an
+        // older one. So the term of the entry that an append follows is compared too.
         let follows_other_term = message.get_msg_type() == MessageType::MsgAppend
             && message.index <= self.applied()
             && self
@@ -187,10 +207,7 @@ impl Replica {
                 .store()
                 .term_at(message.index)
                 .is_some_and(|term| term != message.log_term);
-        if hashes.is_some_and(|(theirs, own)| theirs != own)
-            || follows_other_term
-            || self.divergence.has_other_entries(leadership)
-        {
+        if has_other_hash || follows_other_term || self.divergence.has_other_entries(leadership) {
             return Some(Difference::OtherEntries);
         }
 

@@ -19,9 +19,12 @@ const TURNS: u32 = 8;
 pub(super) struct FastElection {
     /// The term of that leader.
     term: u64,
-    /// The number of remaining voters, and the rank of this one among them by id.
+    /// The number of voters without that leader.
     voters: u32,
+    /// The position of this replica among those voters, ordered by id. It decides which ticks are
+    /// the turns of this replica.
     rank: u32,
+    /// The ticks since the end of the leader's process was reported.
     ticks: u32,
 }
 
@@ -35,10 +38,12 @@ impl Replica {
         }
 
         let term = self.term();
-        // This keeps the vote of the current term.
+        // Forget the leader, because Raft gives no vote while it has a recent one. The term stays
+        // the same, so Raft keeps the vote that this replica gave in it.
         self.node.raft.become_follower(term, INVALID_ID);
         tracing::info!(leader = peer, term, "the leader's process has ended");
 
+        // A learner cannot be elected, so it has no turn.
         if !self.node.raft.promotable() {
             return;
         }
@@ -69,9 +74,10 @@ impl Replica {
         };
 
         let raft = &self.node.raft;
-        let is_over = fast_election.ticks >= TURNS * fast_election.voters;
-        let waits = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
-        if is_over || !waits || raft.term != fast_election.term || raft.leader_id != INVALID_ID {
+        let has_no_turns_left = fast_election.ticks >= TURNS * fast_election.voters;
+        let is_waiting = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
+        let has_moved_on = raft.term != fast_election.term || raft.leader_id != INVALID_ID;
+        if has_no_turns_left || !is_waiting || has_moved_on {
             self.fast_election = None;
         } else if fast_election.ticks % fast_election.voters == fast_election.rank {
             self.campaign();

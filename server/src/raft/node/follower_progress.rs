@@ -10,9 +10,19 @@ const STUCK_AFTER_TIMEOUTS: usize = 20;
 /// The followers that lack committed entries. Empty unless this replica leads.
 #[derive(Debug)]
 pub(super) struct FollowerProgress {
+    /// The number of ticks without progress after which a follower counts as stuck.
     ticks_max: usize,
-    /// By id: the last entry that it has stored, and the ticks since then.
-    behind: BTreeMap<u64, (u64, usize)>,
+    /// The followers that lacked committed entries at the last tick, by id.
+    behind: BTreeMap<u64, LaggingFollower>,
+}
+
+/// How far a follower that lacks committed entries has come, and how long it has stayed there.
+#[derive(Debug)]
+struct LaggingFollower {
+    /// The last index that the follower is known to have stored.
+    matched: u64,
+    /// The ticks since `matched` last changed, or since the follower fell behind.
+    ticks_without_progress: usize,
 }
 
 impl FollowerProgress {
@@ -31,12 +41,16 @@ impl Replica {
         let FollowerProgress { ticks_max, behind } = &self.follower_progress;
         behind
             .iter()
-            .filter(|(_, (_, ticks))| ticks >= ticks_max)
+            .filter(|(_, follower)| follower.ticks_without_progress >= *ticks_max)
             .map(|(id, _)| *id)
             .collect()
     }
 
+    /// Counts one tick for each follower that is behind and has stored nothing since the last tick.
     pub(super) fn tick_follower_progress(&mut self) {
+        // Taking the map also resets it. Only followers that are still behind are inserted again
+        // below, so a follower that has caught up or was removed is forgotten. A replica that has
+        // lost the leadership forgets all followers.
         let before = std::mem::take(&mut self.follower_progress.behind);
         if self.role() != Role::Leader {
             return;
@@ -47,12 +61,18 @@ impl Replica {
             if progress.matched >= commit || *id == self.node.raft.id {
                 continue;
             }
-            let ticks = match before.get(id) {
-                Some((matched, ticks)) if *matched == progress.matched => ticks + 1,
+
+            let ticks_without_progress = match before.get(id) {
+                Some(previous) if previous.matched == progress.matched => {
+                    previous.ticks_without_progress + 1
+                }
                 _ => 0,
             };
-            let behind = &mut self.follower_progress.behind;
-            behind.insert(*id, (progress.matched, ticks));
+            let follower = LaggingFollower {
+                matched: progress.matched,
+                ticks_without_progress,
+            };
+            self.follower_progress.behind.insert(*id, follower);
         }
     }
 }

@@ -5,7 +5,8 @@ use raft::eraftpb::SnapshotMetadata;
 
 use super::*;
 
-/// A snapshot below this size costs little.
+/// A snapshot below this size costs little, so the number of new entries alone decides when it is
+/// taken.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 /// A larger snapshot is taken when the log has grown by a quarter of its size. So each byte of a
@@ -18,15 +19,16 @@ impl Replica {
     pub fn due_snapshot(&self) -> Option<SnapshotJob> {
         let new_entries = self.applied().saturating_sub(self.snapshot_index());
         let last_bytes = self.snapshot_bytes();
-        let is_worth_it =
+        let has_grown_enough =
             last_bytes < SMALL_BYTES_MAX || self.log_bytes_since_snapshot >= last_bytes / LOG_PARTS;
         let is_regular =
-            new_entries >= self.snapshot_every && is_worth_it && !self.sends_snapshot();
+            new_entries >= self.snapshot_every && has_grown_enough && !self.sends_snapshot();
         let is_due = is_regular
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
             || self.node.store().is_newer_wanted();
 
-        // The log of a removed replica must stay complete until it stops.
+        // A removed replica takes no snapshot. The snapshot would not name it as a member, so the
+        // replica could not start again (`must_be_member`) while the others still need its vote.
         if !is_due || new_entries == 0 || self.round.is_some() || self.is_removed() {
             return None;
         }
@@ -38,8 +40,9 @@ impl Replica {
         })
     }
 
-    /// Whether a follower is receiving a snapshot. It needs the entries after it. If the log were
-    /// cut meanwhile, the follower would need the next snapshot, and might never catch up.
+    /// Whether a follower is receiving a snapshot. The follower then needs the entries after that
+    /// snapshot. If the log were cut meanwhile, the follower would need the next snapshot, and
+    /// might never catch up.
     fn sends_snapshot(&self) -> bool {
         let mut followers = self.node.raft.prs().iter();
         self.role() == Role::Leader
@@ -93,7 +96,7 @@ impl Replica {
     ) -> Result<(), StepError> {
         self.check_sender(disk_id, &message)?;
         if self.compare_logs(&message)? {
-            self.received = Some(state);
+            self.received_snapshot = Some(state);
             self.step_raft(message);
         }
         Ok(())
@@ -101,8 +104,10 @@ impl Replica {
 
     pub(super) fn install(&mut self, snapshot: Snapshot) -> Result<(), FatalError> {
         let index = snapshot.get_metadata().index;
+        // The content was decoded when the message arrived. It is decoded again only if the stored
+        // content belongs to another snapshot.
         let is_same = |state: &State| state.registry.applied().index == index;
-        let state = match self.received.take().filter(is_same) {
+        let state = match self.received_snapshot.take().filter(is_same) {
             Some(state) => state,
             None => read_snapshot(&snapshot).map_err(|error| FatalError::Snapshot {
                 index,

@@ -33,6 +33,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 self.apply_effects(effects);
             }
 
+            // A requested read gives Raft new work, which needs another batch.
             if !self.request_reads() {
                 return Ok(());
             }
@@ -51,6 +52,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if can_read && (!self.caught_up || self.was_stalled) {
             reads.extend(self.reads.add_own());
         }
+        // The unanswered reads include the replica's own, so replacing the list loses nothing.
         if became_able {
             reads = self.reads.unanswered();
         }
@@ -63,12 +65,15 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn save(&mut self, save: Save) -> Result<(), StorageError> {
         if save.snapshot.is_some() {
-            // The snapshot removes the file of the one before.
+            // Saving the leader's snapshot removes the older snapshot files. A task that uses one
+            // of them could fail, and its error would be mistaken for a failure of the disk.
             self.snapshots.abandon();
         }
 
         let end = LogEnd::after(&save).unwrap_or(self.durable_end);
-        // A write that fails may still have replaced the end of the log.
+        // A write that fails may still have replaced the end of the log. So until the write
+        // succeeds, only the lower of the two ends is certain. With the higher one, `reopen` could
+        // report a loss of entries that did not happen.
         self.durable_end = self.durable_end.min(end);
         self.parts.store.save(Round {
             installed: save.snapshot.as_ref(),
@@ -84,6 +89,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     fn apply_effects(&mut self, effects: Effects) {
         self.send(effects.messages);
 
+        // The registry is published before any caller is answered, so that a caller reads its own
+        // write. After a disk failure the replica applies entries again that readers have seen
+        // already. Their events must not be reported twice.
         if self.is_behind {
             self.catch_up();
         } else {
@@ -101,8 +109,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.follow_new_members();
         }
 
-        for (mark, index) in effects.changed {
-            self.proposals.complete_change(mark, index);
+        for (id, index) in effects.changed {
+            self.proposals.complete_change(id, index);
         }
         let completions = effects
             .decided
@@ -111,6 +119,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             .collect();
         self.parts.transport.complete(completions);
 
+        // A snapshot may contain pending proposals without showing their results. They must fail as
+        // unknown before `refuse_outdated` tells their callers that they had no effect.
         if effects.restored {
             self.proposals.fail(
                 "the leader sent a snapshot, which does not contain the result of the change",
@@ -162,11 +172,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     pub(super) fn report_role(&mut self) {
         let status = self.status();
-        // A leader sends only to the addresses of the members, not to those of other senders.
+        // A follower may answer a sender that uses the id of a member with another disk. A leader
+        // must send only to the members, so the transport is told to forget such senders.
         if status.role == Role::Leader {
             self.parts.transport.follow(self.replica.membership());
         }
-        // The next leader may still commit a pending change of members.
+        // Only a leader completes a change of members. The next leader may still commit a pending
+        // one, so its callers are told that the result is unknown.
         if status.role != Role::Leader {
             self.proposals
                 .fail_changes("this replica lost the leadership before the change was committed");
@@ -187,6 +199,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
+            // A snapshot message has no data yet. It is sent when a task has read the file.
             match message.snapshot {
                 Some(_) => self.snapshots.send(message),
                 None => self.parts.transport.send(message),

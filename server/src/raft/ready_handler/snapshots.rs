@@ -24,6 +24,7 @@ pub(super) struct Snapshots {
     tasks: u64,
     /// The number of the running task.
     running: Option<u64>,
+    /// The result of the last task, until the end of the round handles it.
     done: Option<SnapshotTaskDone>,
     /// Messages whose snapshots have to be read from disk.
     unsent: VecDeque<Message>,
@@ -31,7 +32,7 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     /// Stores the result of a task. Ignores abandoned tasks.
-    pub(super) fn take(&mut self, done: SnapshotTaskDone) {
+    pub(super) fn task_ended(&mut self, done: SnapshotTaskDone) {
         if self.running == Some(done.number) {
             self.running = None;
             self.done = Some(done);
@@ -43,6 +44,8 @@ impl Snapshots {
         self.unsent.push_back(message);
     }
 
+    /// Forgets the running task and the unsent messages. The count of tasks is kept, so that the
+    /// late result of an abandoned task is not taken for the result of a new one.
     pub(super) fn abandon(&mut self) {
         *self = Self {
             tasks: self.tasks,
@@ -79,7 +82,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             let latest = self.parts.store.storage().latest_snapshot();
             match latest.filter(|latest| latest.index() == index) {
                 Some(file) => return Some((message, file.clone())),
-                // There is a newer snapshot. Raft sends that one.
+                // A newer snapshot has replaced the file. The transfer is reported as failed, so
+                // that Raft tries again with the newer snapshot.
                 None => self.replica.report_snapshot(message.to, false),
             }
         }
@@ -103,7 +107,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn compact(&mut self, file: SnapshotFile) -> Result<(), FatalError> {
         let metadata = file.metadata.clone();
-        // The leader may have sent a newer one meanwhile.
+        // The leader may have sent a newer snapshot while this one was written. Then the log is cut
+        // already, and this file is not used.
         let Some(compaction) = self.replica.compaction(metadata, file.length)? else {
             return Ok(());
         };

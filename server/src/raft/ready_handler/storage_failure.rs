@@ -31,9 +31,13 @@ pub(super) struct StorageFailure {
     pub(super) reason: String,
     /// The replica that sends messages as a leader. 0 if none does. Keepalives are forwarded to it.
     pub(super) leader_id: u64,
+    /// The highest term in which a leader has sent a message, or the term at the failure.
     term: u64,
+    /// The ticks since the last message of a leader.
     ticks_without_leader: usize,
+    /// The ticks until the next attempt to open the storage.
     ticks_to_wait: u32,
+    /// The pause after the next attempt, in ticks. It doubles with each attempt.
     next_wait: u32,
 }
 
@@ -47,22 +51,33 @@ pub(super) struct LogEnd {
 impl LogEnd {
     /// The end of a log that was read from disk.
     pub(super) fn from_saved(restored: &Saved) -> Self {
-        let base = &restored.base;
-        let last = restored.entries.last();
-        let (term, index) = last.map_or((base.term, base.index), |entry| (entry.term, entry.index));
-        Self { term, index }
+        match restored.entries.last() {
+            Some(last) => Self {
+                term: last.term,
+                index: last.index,
+            },
+            None => Self {
+                term: restored.base.term,
+                index: restored.base.index,
+            },
+        }
     }
 
-    /// The end of the log after a write. `None` if it has neither entries nor a snapshot from the
-    /// leader.
+    /// The end of the log after a write. `None` if the write has neither entries nor a snapshot
+    /// from the leader.
     pub(super) fn after(save: &Save) -> Option<Self> {
-        let last = save.entries.last().map(|entry| (entry.term, entry.index));
-        let installed = save
-            .snapshot
-            .as_ref()
-            .and_then(|snapshot| snapshot.metadata.as_ref());
-        let (term, index) = last.or(installed.map(|metadata| (metadata.term, metadata.index)))?;
-        Some(Self { term, index })
+        if let Some(last) = save.entries.last() {
+            return Some(Self {
+                term: last.term,
+                index: last.index,
+            });
+        }
+
+        let installed = save.snapshot.as_ref()?.metadata.as_ref()?;
+        Some(Self {
+            term: installed.term,
+            index: installed.index,
+        })
     }
 }
 
@@ -106,7 +121,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             return Err(FatalError::Storage(error.to_string()));
         }
 
-        // The successor need not wait for an election timeout.
+        // A leader hands over before it falls silent, so that its successor need not wait for an
+        // election timeout.
         if let Some(resignation) = self.replica.resignation() {
             self.parts.transport.send(resignation);
         }
@@ -145,7 +161,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             return Ok(());
         };
 
-        // The caller may have given up.
+        // Failed sends are ignored below, because the caller may have given up.
         match input {
             Input::Step { messages, .. } => {
                 for message in &messages {
@@ -153,7 +169,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 }
             }
             Input::Install { message, .. } => halt.note_leader(&message),
-            // The result would not be applied here.
+            // Proposals are not forwarded to the leader. This replica applies no entries now, so it
+            // would never learn their results.
             Input::Propose(proposals) | Input::ProposeFirst(proposals) => {
                 for (_, reply) in proposals {
                     let reason = halt.reason.clone();
@@ -180,7 +197,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 let _ = reply.send(Err(ProposeError::Halted { reason }));
             }
             Input::Report(_) | Input::Snapshot(_) => {}
-            Input::Stop => self.stopping = Some(0),
+            Input::Stop => self.ticks_until_stop = Some(0),
         }
         Ok(())
     }
@@ -230,14 +247,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             return Err(ReopenError::Fatal(FatalError::Raft(error.to_string())));
         }
 
-        let found = match saved {
-            Some(found) if self.holds_what_was_durable(&found) => found,
-            _ => {
-                return Err(ReopenError::Fatal(FatalError::Forgotten {
-                    term: self.durable_hard_state.term,
-                    index: self.durable_end.index,
-                }));
-            }
+        // A replica that has lost a vote or acknowledged entries must not continue: it could vote
+        // twice in a term, or help to elect a leader that lacks committed entries.
+        let Some(found) = saved.filter(|found| self.holds_what_was_durable(found)) else {
+            return Err(ReopenError::Fatal(FatalError::Forgotten {
+                term: self.durable_hard_state.term,
+                index: self.durable_end.index,
+            }));
         };
 
         self.durable_hard_state = found.hard_state;
@@ -250,11 +266,15 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     fn holds_what_was_durable(&self, found: &Saved) -> bool {
         let HardState { term, vote, .. } = self.durable_hard_state;
         let hard_state = &found.hard_state;
-        let has_term = hard_state.term > term
-            || (hard_state.term == term && (vote == 0 || hard_state.vote == vote));
-        has_term && LogEnd::from_saved(found) >= self.durable_end
+        // The failed write may have reached the disk. So a later term is accepted, and so is a vote
+        // where none was known to be durable.
+        let keeps_vote = vote == 0 || hard_state.vote == vote;
+        let keeps_hard_state = hard_state.term > term || (hard_state.term == term && keeps_vote);
+        keeps_hard_state && LogEnd::from_saved(found) >= self.durable_end
     }
 
+    /// Returns to consensus with a replica that was read from the disk. That replica starts at its
+    /// snapshot, so readers keep the old registry until `catch_up` replaces it.
     fn resume(&mut self, replica: Replica) {
         self.replica = replica;
         self.is_behind = true;

@@ -38,7 +38,8 @@ impl DiskUsageMeter {
 
     /// The current disk usage, as far as the disk answers in time.
     pub async fn measure(&self) -> DiskUsage {
-        // Otherwise each request would block another thread on a disk that hangs.
+        // Only one measurement runs at a time. Otherwise each request would block another thread on
+        // a disk that hangs.
         let Ok(guard) = Arc::clone(&self.in_use).try_lock_owned() else {
             return DiskUsage::default();
         };
@@ -59,9 +60,13 @@ impl DiskUsageMeter {
 }
 
 fn data_bytes(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    // A file may be removed meanwhile.
+    let Ok(entries) = fs::read_dir(directory) else {
+        return 0;
+    };
+
+    // A file may be removed while the directory is read, so entries with an error are left out.
     entries
+        .flatten()
         .filter_map(|entry| Some(entry.metadata().ok()?.len()))
         .sum()
 }

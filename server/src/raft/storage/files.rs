@@ -87,7 +87,8 @@ impl DataDir {
 impl Files for DataDir {
     fn lock(&self) -> io::Result<()> {
         let mut held = self.lock.lock();
-        // The old lock would prevent the new one.
+        // The old lock is released first. It belongs to another file handle, so it would block the
+        // new lock even within this process.
         *held = None;
         let directory = File::open(&self.path)?;
         if self.is_read_only {
@@ -164,7 +165,8 @@ impl WriteAt for File {
 
 fn forget_cached(file: &File) {
     #[cfg(target_os = "linux")]
-    // If the system refuses, the cached data is used.
+    // This is only advice to the system. If the system refuses it, later reads return the cached
+    // data.
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
     #[cfg(not(target_os = "linux"))]
     let _ = file;

@@ -18,7 +18,8 @@ pub(crate) fn create_file(path: &Path) -> io::Result<File> {
 /// content, and after this function has returned it has the new one.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let unfinished = path.with_extension("new");
-    // Left by an interrupted write.
+    // An interrupted write may have left the temporary file, and `create_file` refuses an existing
+    // one.
     match fs::remove_file(&unfinished) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

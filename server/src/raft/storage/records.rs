@@ -119,10 +119,11 @@ impl Head {
 pub(super) struct Batch {
     #[prost(message, optional, tag = "1")]
     pub(super) hard_state: Option<HardState>,
-    /// They replace all entries from the index of the first one on.
+    /// The entries of the round. They replace all entries from the index of the first one on.
     #[prost(message, repeated, tag = "2")]
     pub(super) entries: Vec<Entry>,
-    /// Another segment follows. It detects an incomplete copy of the directory.
+    /// Set in the last record of a segment that another segment follows. A copy of the directory
+    /// that lacks the next segment is detected by this flag.
     #[prost(bool, tag = "3")]
     pub(super) is_end: bool,
 }
@@ -131,6 +132,7 @@ impl Batch {
     /// Encodes the record of a round without copying its entries.
     pub(super) fn record(hard_state: &HardState, entries: &[Entry]) -> Vec<u8> {
         let mut record = torn_records::begin();
+        // The numbers are the tags of the fields of `Batch`.
         encode(1, hard_state, &mut record);
         for entry in entries {
             encode(2, entry, &mut record);

@@ -71,9 +71,10 @@ pub fn check_complete(directory: &Path) -> Result<(), StorageError> {
 /// As [`check_complete`], for a directory that is known to have no log.
 pub(super) fn check_unused(path: &Path, files: &dyn Files) -> Result<(), StorageError> {
     let names = files.list().map_err(StorageError::io("read", path))?;
-    // The very first segment may be incomplete.
-    let is_left = |name: &String| is_segment_or_snapshot(name) && name.contains(".snapshot");
-    match names.into_iter().find(is_left) {
+    // Only snapshot files show that a log is missing. An unfinished segment is harmless: the first
+    // start may have been interrupted while it wrote one.
+    let is_snapshot = |name: &String| is_segment_or_snapshot(name) && name.contains(".snapshot");
+    match names.into_iter().find(is_snapshot) {
         None => Ok(()),
         Some(found) => Err(StorageError::NoLog {
             path: path.to_owned(),
@@ -142,7 +143,7 @@ struct SegmentContents {
 /// The end of the newest segment.
 pub(super) struct Tail {
     pub(super) segment: Bytes,
-    /// The offset of its last record.
+    /// The offset of the segment's last valid record.
     pub(super) last_record: usize,
     /// The offset of the next record.
     pub(super) end: usize,
@@ -157,6 +158,8 @@ impl Log {
         };
 
         let (contents, tail) = read_segment(path, files, newest)?;
+        // An end record is written only after the next segment is durable. If the newest file has
+        // one, a later segment was lost.
         if contents.batches.last().is_some_and(|last| last.is_end) {
             let next = path.join(segment_name(newest + 1));
             return Err(StorageError::damaged(&next, "it is missing"));
@@ -195,6 +198,8 @@ impl Log {
         Ok(Some(log))
     }
 
+    /// Adds the records of the next segment to the log. Returns the reason if they do not continue
+    /// it.
     fn replay(&mut self, number: u64, head: &Head, batches: Vec<Batch>) -> Result<(), String> {
         let log_end = self.head.log_end;
         if head.log_end != log_end {
@@ -224,8 +229,13 @@ impl Log {
                 index: last.index,
                 term: last.term,
             };
-            let first = first.index;
-            let kept = self.entries.partition_point(|entry| entry.index < first);
+
+            // A batch replaces all entries from its first index on, as Raft did when it was
+            // written.
+            let first_index = first.index;
+            let kept = self
+                .entries
+                .partition_point(|entry| entry.index < first_index);
             self.entries.truncate(kept);
             self.entries.extend(batch.entries);
         }
@@ -302,6 +312,7 @@ fn contradiction(saved: &Saved) -> Option<String> {
         .entries
         .iter()
         .find(|entry| entry.index == metadata.index);
+    // If the snapshot is not among the entries, it can only be at the base.
     let term = at_snapshot.map_or(base.term, |entry| entry.term);
     let expected = base.index + saved.entries.len() as u64;
 

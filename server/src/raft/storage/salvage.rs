@@ -33,15 +33,17 @@ enum Record {
     Damage,
 }
 
-/// Reads what it can. `None` if the snapshot cannot be read, or the head of the newest segment,
-/// which names it.
+/// Reads the snapshot and as many entries after it as possible. `None` if the snapshot cannot be
+/// read, or if the head of the newest segment, which names the snapshot, cannot be read.
 pub fn salvage(directory: &Path) -> Option<Salvaged> {
     let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
     files.lock().ok()?;
     let names = files.list().ok()?;
     let numbers = || names.iter().filter_map(|name| segment_number(name));
     let newest = numbers().max()?;
-    // The oldest segment may be missing, too. Then the head of the next one shows a gap.
+    // A missing segment between two others is read as damage. If the oldest segment is missing, the
+    // head of the next one shows the gap. `take` bounds the work if a stray file has a far lower
+    // number.
     let older = (numbers().min()?..newest).rev().take(names.len());
 
     let mut segments = vec![read_records(files.as_ref(), newest)];
@@ -49,6 +51,7 @@ pub fn salvage(directory: &Path) -> Option<Salvaged> {
         return None;
     };
     let head = Head::clone(head);
+    // An end record in the newest file shows that a later segment is missing.
     if matches!(segments[0].last(), Some(Record::Batch(last)) if last.is_end) {
         segments[0].push(Record::Damage);
     }
@@ -72,6 +75,8 @@ pub fn salvage(directory: &Path) -> Option<Salvaged> {
         log.add(record);
     }
 
+    // Damage may have cost committed entries, and the commit index must stay within the log that is
+    // left.
     let commit = hard_state.commit.max(head.hard_state.commit);
     hard_state.commit = commit.clamp(base.index, log.end().index);
 
@@ -95,8 +100,8 @@ struct Replay {
     /// The last entry in the snapshot.
     base: LogPosition,
     entries: Vec<Entry>,
-    /// False from damage on, until a record shows that the damaged ones had no entry that is
-    /// needed.
+    /// Whether `entries` has no gap so far. Damage clears it, until a later record shows that the
+    /// damaged records had no entry that is needed.
     is_complete: bool,
 }
 
@@ -111,27 +116,38 @@ impl Replay {
     fn add(&mut self, record: Record) {
         match record {
             Record::Damage => self.is_complete = false,
+            // All entries before this segment are in the snapshot or were replaced, so earlier
+            // damage does not matter.
             Record::Head(head) if head.log_end.index <= self.base.index => {
                 self.entries.clear();
                 self.is_complete = true;
             }
-            // Two logs with the same last index and term are equal.
+            // Two Raft logs with the same last index and term are equal. So if a segment continues
+            // exactly where the replayed entries end, earlier damage has cost no entry.
             Record::Head(head) => self.is_complete = head.log_end == self.end(),
-            Record::Batch(batch) => {
-                let Some(first) = batch.entries.first().map(|entry| entry.index) else {
-                    return;
-                };
-                let follows = self.is_complete && first <= self.end().index + 1;
-                self.is_complete = follows || first <= self.base.index + 1;
-                if self.is_complete {
-                    let kept = self.entries.partition_point(|entry| entry.index < first);
-                    self.entries.truncate(kept);
-                    let base = self.base.index;
-                    self.entries
-                        .extend(batch.entries.into_iter().filter(|entry| entry.index > base));
-                }
-            }
+            Record::Batch(batch) => self.add_entries(batch.entries),
         }
+    }
+
+    /// Adds the entries of a batch, unless entries before them may be missing.
+    fn add_entries(&mut self, entries: Vec<Entry>) {
+        let Some(first) = entries.first().map(|entry| entry.index) else {
+            return;
+        };
+
+        // A batch that begins at or before the first entry after the snapshot replaces all later
+        // entries, including those that were damaged.
+        let base = self.base.index;
+        let continues_log = self.is_complete && first <= self.end().index + 1;
+        self.is_complete = continues_log || first <= base + 1;
+        if !self.is_complete {
+            return;
+        }
+
+        let kept = self.entries.partition_point(|entry| entry.index < first);
+        self.entries.truncate(kept);
+        self.entries
+            .extend(entries.into_iter().filter(|entry| entry.index > base));
     }
 }
 

@@ -49,11 +49,13 @@ pub struct Storage {
     segments: Vec<Segment>,
     /// The newest segment. `None` after an error.
     newest: Option<Newest>,
-    /// The length of the last record that was passed to a write.
+    /// The length of the last record that was passed to a write. A new segment has room for a
+    /// record of this length, even if it is created without one.
     record_bytes: usize,
     sync_times: Arc<SyncTimes>,
 }
 
+/// The segment to which records are appended.
 #[derive(Debug)]
 struct Newest {
     file: Box<dyn WriteAt>,
@@ -141,7 +143,7 @@ impl Storage {
         if made.is_err() {
             let names = storage.files.list().unwrap_or_default();
             for name in names.iter().filter(|name| is_segment_or_snapshot(name)) {
-                // Remaining files are recognized as incomplete.
+                // A failed removal is ignored, so that the caller gets the original error.
                 let _ = storage.files.remove(name);
             }
         }
@@ -195,7 +197,8 @@ impl Storage {
             .map_err(opening())
             .and_then(|()| Log::read(&self.path, self.files.as_ref()));
         let Ok(Some(log)) = read else {
-            // The disk may not be mounted yet.
+            // If the files are missing, that is reported instead of the error of the read. The disk
+            // may not be mounted yet, so the caller should try again.
             self.check_files()?;
             read?;
             return Err(opening()(io::Error::other("there is no log")));
@@ -211,7 +214,8 @@ impl Storage {
 
         self.check_files()?;
         self.resume(log)?;
-        // A full disk may have room for a record in the old segment, but not for the next file.
+        // A new segment proves that the disk has room. A full disk may still take records in the
+        // old segment, and the replica would fail again as soon as it needs the next file.
         self.begin_segment(None)
     }
 
@@ -224,7 +228,8 @@ impl Storage {
         let names = match self.files.list() {
             Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            // That proves nothing: the process may have too many files open.
+            // Another error does not show that a file is missing: the process may just have too
+            // many files open. So the check is skipped.
             Err(_) => return Ok(()),
         };
 
@@ -248,8 +253,9 @@ impl Storage {
         let number = log.segments.last().map_or(0, |segment| segment.number);
         let name = segment_name(number);
 
-        // The last record may be only in the system's cache, and parts of a torn record may follow
-        // it.
+        // The last record may be only in the system's cache, so it is written and synced again
+        // before the replica relies on it. Parts of a torn record may follow it. They are
+        // overwritten with the marker, because behind a later record they would look like damage.
         let begin = log.tail.last_record;
         let end = log.tail.end;
         let mut rest = log.tail.segment[begin..].to_vec();
@@ -322,6 +328,8 @@ impl Storage {
             self.head.log_end = at;
         }
 
+        // Only the head of a segment can name a snapshot, so an installed snapshot always begins a
+        // new segment. Snapshot and record then become valid together.
         if round.installed.is_none() && self.has_room() {
             self.append(record)?
         } else {
@@ -347,6 +355,8 @@ impl Storage {
     }
 
     fn append(&mut self, record: Vec<u8>) -> Result<(), StorageError> {
+        // The segment is taken out and put back only after the sync. So an error leaves `None`, and
+        // nothing more is written through this file handle.
         let mut newest = self.newest.take().ok_or_else(|| self.failed_before())?;
         let record = torn_records::seal(newest.number, newest.end, record);
 
@@ -404,7 +414,8 @@ impl Storage {
         if self.newest.is_none() && !self.segments.is_empty() {
             return Err(self.failed_before());
         }
-        // A new segment would hide that an old one is missing.
+        // A missing file is reported first. Otherwise the log would continue in a directory from
+        // which the replica cannot start again.
         self.check_files()?;
 
         let number = self.segments.last().map_or(1, |newest| newest.number + 1);
@@ -416,9 +427,11 @@ impl Storage {
     }
 
     fn try_begin_segment(&mut self, number: u64, round: Option<Vec<u8>>) -> io::Result<()> {
-        let before = self.newest.take();
+        // As in `append`, an error below leaves `None`, so that nothing more is written.
+        let previous = self.newest.take();
 
-        // Each of the three records may end in an almost empty sector.
+        // The segment must hold three records: the head, the round, and the record that ends it.
+        // Each may end in an almost empty sector, so some sectors are added.
         let needed = self.head.encoded_len() + self.record_bytes + 4 * SECTOR_BYTES;
         let length = needed
             .next_multiple_of(SECTOR_BYTES)
@@ -433,6 +446,8 @@ impl Storage {
         let end = content.len();
         content.resize(length, UNUSED);
 
+        // The file gets its name only after its content is durable. So after a crash the new
+        // segment exists completely or not at all.
         let name = segment_name(number);
         let new = unfinished(&name);
         let mut file = self.files.create(&new)?;
@@ -441,16 +456,18 @@ impl Storage {
         self.files.rename(&new, &name)?;
         self.files.sync()?;
 
-        if let Some(mut before) = before {
-            // This record is not synced, because only copies of the directory need it.
-            let record = torn_records::seal(before.number, before.end, Batch::end_record());
-            before.file.write_at(before.end, &record)?;
+        if let Some(mut previous) = previous {
+            // The end record shows that a copy of the directory lacks the newest segment. A restart
+            // finds that segment by its name, so the record needs no sync.
+            let record = torn_records::seal(previous.number, previous.end, Batch::end_record());
+            previous.file.write_at(previous.end, &record)?;
         }
 
         self.segments.push(Segment {
             number,
             log_end: self.head.log_end.index,
         });
+        // The delay after a restore belongs only in the head of the first segment.
         self.head.settle_ms = 0;
         self.remove_old()?;
         self.newest = Some(Newest { file, number, end });
@@ -460,6 +477,8 @@ impl Storage {
     /// Removes segments without an entry after the log's base, and snapshots before the latest.
     fn remove_old(&mut self) -> io::Result<()> {
         let base = self.head.base.index;
+        // `log_end` is the last entry before a segment. So the newest segment that begins at or
+        // before the base has, with the later ones, all entries after the base.
         let first_needed = self
             .segments
             .iter()

@@ -20,8 +20,14 @@ const WINDOW: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct SyncTimes {
     histogram: Histogram,
-    /// The end and the duration of the last slow syncs, the newest first.
-    slow: Mutex<VecDeque<(Instant, Duration)>>,
+    /// The last slow syncs, the newest first.
+    slow: Mutex<VecDeque<SlowSync>>,
+}
+
+#[derive(Debug)]
+struct SlowSync {
+    ended_at: Instant,
+    took: Duration,
 }
 
 impl SyncTimes {
@@ -36,7 +42,10 @@ impl SyncTimes {
         self.histogram.observe(took.as_secs_f64());
         if took >= SLOW {
             let mut slow = self.slow.lock();
-            slow.push_front((now, took));
+            slow.push_front(SlowSync {
+                ended_at: now,
+                took,
+            });
             slow.truncate(SLOW_SYNCS);
         }
     }
@@ -49,11 +58,11 @@ impl SyncTimes {
     /// The longest of the last slow syncs, if the disk is slow.
     pub(crate) fn slowness(&self, now: Instant) -> Option<Duration> {
         let slow = self.slow.lock();
-        let (oldest, _) = slow.get(SLOW_SYNCS - 1)?;
-        if now.saturating_duration_since(*oldest) >= WINDOW {
+        let oldest = slow.get(SLOW_SYNCS - 1)?;
+        if now.saturating_duration_since(oldest.ended_at) >= WINDOW {
             return None;
         }
-        slow.iter().map(|(_, took)| *took).max()
+        slow.iter().map(|sync| sync.took).max()
     }
 }
 

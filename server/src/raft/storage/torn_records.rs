@@ -40,19 +40,20 @@ impl Header {
             payload_bytes,
             checksum,
         };
-        (header_checksum == header.own_checksum(segment, offset)).then_some(header)
+        (header_checksum == header.header_checksum(segment, offset)).then_some(header)
     }
 
     fn write(&self, segment: u64, offset: usize, record: &mut [u8]) {
-        let header_checksum = self.own_checksum(segment, offset);
+        let header_checksum = self.header_checksum(segment, offset);
         let numbers = [self.payload_bytes, self.checksum, header_checksum];
         for (chunk, number) in record.chunks_mut(4).zip(numbers) {
             chunk.copy_from_slice(&number.to_le_bytes());
         }
     }
 
-    /// Never 0, so that zeros are never a header.
-    fn own_checksum(&self, segment: u64, offset: usize) -> u32 {
+    /// The checksum of the header and its place. It is never 0, so that zeros are never a valid
+    /// header.
+    fn header_checksum(&self, segment: u64, offset: usize) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&self.payload_bytes.to_le_bytes());
         hasher.update(&self.checksum.to_le_bytes());
@@ -98,15 +99,17 @@ pub(super) fn read(
 ) -> Result<Option<(Bytes, usize)>, &'static str> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = Header::read(segment, offset, rest) else {
-        let is_followed = next_header(segment, bytes, offset).is_some();
-        // The first sector of a torn record may be missing.
-        return if !is_unused(rest.get(..SECTOR_BYTES).unwrap_or(rest)) {
-            Err("the checksum of a record's header does not match")
-        } else if is_followed {
-            Err("a record is missing, and others follow")
-        } else {
-            Ok(None)
-        };
+        // Without a valid header, the log ends here only if the sector was never written and no
+        // record follows. Later sectors may have data: a torn record can lack just its first
+        // sector.
+        let first_sector = rest.get(..SECTOR_BYTES).unwrap_or(rest);
+        if !is_unused(first_sector) {
+            return Err("the checksum of a record's header does not match");
+        }
+        if next_header(segment, bytes, offset).is_some() {
+            return Err("a record is missing, and others follow");
+        }
+        return Ok(None);
     };
 
     let payload = offset + HEADER_BYTES..offset + HEADER_BYTES + header.payload_bytes as usize;
@@ -118,7 +121,10 @@ pub(super) fn read(
         return Ok(Some((bytes.slice(payload), end)));
     }
 
-    if record.chunks(SECTOR_BYTES).any(is_unused) && is_unused(&bytes[end..]) {
+    // The next record is written only after this one was synced. So a record that is followed by
+    // any data was complete once, and its wrong checksum is damage.
+    let is_torn = record.chunks(SECTOR_BYTES).any(is_unused) && is_unused(&bytes[end..]);
+    if is_torn {
         Ok(None)
     } else {
         Err("the checksum of a record does not match")

@@ -9,18 +9,23 @@ use super::{Member, Peer};
 /// replica, and that is newer than the log.
 #[derive(Debug, Default)]
 pub(super) struct AddressBook {
+    /// The other members, each at its most trusted address.
     pub(super) members: BTreeMap<u64, Peer>,
+    /// Senders that are not known as members, so that their messages can be answered.
     pub(super) non_members: BTreeMap<u64, Peer>,
+    /// The addresses that members have announced after they moved.
     pub(super) announced: BTreeMap<u64, Member>,
+    /// The addresses from the settings of this replica.
     pub(super) configured: BTreeMap<u64, String>,
 }
 
 /// Whether a sender gets answers although the member with its id has another data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnswerTo {
-    /// It gets none.
+    /// Only a sender with the known disk id gets answers.
     KnownDisk,
-    /// It does, because it may lead after a change of members that this replica has not applied.
+    /// The sender gets answers with any disk id, because it may lead after a change of members that
+    /// this replica has not applied.
     AnyDisk,
 }
 
@@ -42,13 +47,16 @@ impl AddressBook {
         let is_new = non_member.is_none_or(|non_member| non_member.contact != *contact);
         match self.members.get(&id) {
             Some(member) if member.contact.disk_id == contact.disk_id => {
-                match (member.contact.address == contact.address, non_member) {
-                    (false, _) => AddressUpdate::Moved,
-                    (true, Some(_)) => AddressUpdate::Back,
-                    (true, None) => AddressUpdate::Nothing,
+                if member.contact.address != contact.address {
+                    AddressUpdate::Moved
+                } else if non_member.is_some() {
+                    AddressUpdate::Back
+                } else {
+                    AddressUpdate::Nothing
                 }
             }
-            // The address of another data directory is not the member's.
+            // A sender with another disk id is not the member, and must not change the member's
+            // address. At most it is answered as a non-member.
             Some(_) if answer == AnswerTo::AnyDisk && is_new => AddressUpdate::NonMember,
             None if is_new => AddressUpdate::NonMember,
             Some(_) | None => AddressUpdate::Nothing,

@@ -22,6 +22,9 @@ use crate::tasks::ticks;
 
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A member whose last answer is this many heartbeat intervals old does not count as answering.
+const OVERDUE_AFTER_INTERVALS: u32 = 3;
+
 /// The other members, by their ids. A member is missing until its first heartbeat has ended.
 pub type PeerTable = BTreeMap<u64, PeerState>;
 
@@ -29,11 +32,14 @@ pub type PeerTable = BTreeMap<u64, PeerState>;
 #[derive(Clone, Debug)]
 pub struct PeerState {
     pub reach: Reach,
-    /// When the last heartbeat was sent that it has answered. At first, when it became known.
+    /// When the last heartbeat that the member has answered was sent. Before the first answer, this
+    /// is when the member entered the table.
     pub answered_at: Instant,
-    /// Its last answer, always with the counts. It is empty before the first one.
+    /// The member's last answer, with the counts filled in if the answer left them out. It is empty
+    /// before the first answer.
     pub last: Arc<HeartbeatResponse>,
-    /// The error with which it has stopped, unless it has run since.
+    /// The error with which the member has stopped. It is cleared when a new run of the member
+    /// answers.
     pub failure: Option<Failure>,
 }
 
@@ -41,9 +47,9 @@ pub struct PeerState {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Reach {
     Answered,
-    /// Its machine refuses connections, so its process has ended.
+    /// The member's machine refuses connections, so the member's process has ended.
     Ended,
-    /// It may hang, or be cut off.
+    /// The member did not answer. It may hang, or be cut off.
     Silent,
 }
 
@@ -57,15 +63,18 @@ impl PeerState {
         }
     }
 
-    /// Whether it has answered its last heartbeat, and the next one is not overdue.
+    /// Whether the member has answered its last heartbeat, and the next one is not overdue.
     pub fn is_answering(&self) -> bool {
-        self.reach == Reach::Answered && self.answered_at.elapsed() < 3 * HEARTBEAT_INTERVAL
+        self.reach == Reach::Answered
+            && self.answered_at.elapsed() < OVERDUE_AFTER_INTERVALS * HEARTBEAT_INTERVAL
     }
 
     fn record_answer(&mut self, sent_at: Instant, mut answer: HeartbeatResponse) {
         self.failure.take_if(|failure| failure.run != answer.run);
 
         let last = Arc::make_mut(&mut self.last);
+        // The request names the version that this replica has. If that is still current, the counts
+        // of the last answer stay valid.
         if (answer.run, answer.version) == (last.run, last.version) {
             answer.counts = std::mem::take(&mut last.counts);
         }
@@ -89,15 +98,15 @@ impl Peers {
     /// Fills the table until it is cancelled. A member that hangs delays no other one.
     pub async fn send_heartbeats(self) {
         let mut ticks = ticks(HEARTBEAT_INTERVAL);
-        let mut open = FuturesUnordered::new();
-        // The ids of the members that have a heartbeat in `open`.
+        let mut in_flight = FuturesUnordered::new();
+        // The ids of the members that have a heartbeat in `in_flight`.
         let mut busy = BTreeSet::new();
 
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = self.inner.refresh.notified() => {}
-                Some(id) = open.next() => {
+                Some(id) = in_flight.next() => {
                     busy.remove(&id);
                     continue;
                 }
@@ -112,7 +121,7 @@ impl Peers {
 
             for peer in members.into_values() {
                 if busy.insert(peer.id) {
-                    open.push(self.exchange(peer));
+                    in_flight.push(self.exchange(peer));
                 }
             }
         }

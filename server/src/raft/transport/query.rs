@@ -16,10 +16,11 @@ use super::error::{self, PeerError};
 /// Time that a member has to answer.
 pub const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same for a request of an operator that is useful without the answer.
+/// Time that a member has to answer if the request of an operator is useful without the answer.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same for a member that did not answer its last request. So it does not delay each command.
+/// Time that a member has to answer if it did not answer its last request. It is short, so that a
+/// member that is down does not delay each command.
 const SILENT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Maximum size of an answer, in bytes. It can list all callers of a replica.
@@ -31,7 +32,7 @@ pub trait Query: Clone {
 
     fn wrap(self) -> Question;
 
-    /// `None` if it is the answer to another kind of query.
+    /// `None` if `answer` belongs to another kind of query.
     fn unwrap_answer(answer: Answer) -> Option<Self::Answer>;
 }
 

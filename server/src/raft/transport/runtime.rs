@@ -19,7 +19,8 @@ impl RaftRuntime {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (end, ended) = oneshot::channel();
-        // It is dropped on its own thread, because that is not possible within another runtime.
+        // The thread owns the runtime and drops it, because Tokio panics if a runtime is dropped
+        // within another one.
         thread::Builder::new()
             .name("trimtab-raft-io".to_owned())
             .spawn(move || {

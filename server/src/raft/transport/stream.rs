@@ -163,6 +163,7 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &Reports, message:
     let under_way = Arc::clone(&stream.snapshot_under_way);
 
     peers.inner.runtime.spawn(async move {
+        // A second snapshot is reported as failed while the first one is being sent.
         let arrived = if under_way.swap(true, Ordering::AcqRel) {
             false
         } else {
@@ -194,7 +195,7 @@ async fn keep_open(
     reports: Reports,
 ) {
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
-    let mut is_reported = false;
+    let mut is_outage_logged = false;
 
     // The connection is opened only when there is a message.
     while let Some(first) = waiting.recv().await {
@@ -204,33 +205,39 @@ async fn keep_open(
             return;
         }
 
-        // The last messages may be lost.
+        // The last messages may be lost with the stream. The report makes Raft check what the peer
+        // has before it sends more entries.
         reports(Report::Unreachable(peer.id));
         let broken = match ended {
             Err(broken) => broken,
+            // The peer has asked for a new connection, which is no outage.
             Ok(_) => {
                 tokio::time::sleep(BACKOFF_FIRST).await;
                 continue;
             }
         };
 
-        // If it could not connect, there was no process that could have ended.
+        // The peer's process is probed only after a connection was lost. If no connection was made,
+        // there was no process that could have just ended.
         if matches!(broken, PeerError::Lost { .. }) {
             tokio::spawn(report_if_ended(peer.clone(), Arc::clone(&reports)));
         }
 
         if opened.elapsed() >= STREAM_SETTLED {
             backoff.reset();
-            is_reported = false;
+            is_outage_logged = false;
         }
         // The loss is logged once per outage, not once per attempt.
-        if !is_reported {
+        if !is_outage_logged {
             tracing::warn!(peer = peer.id, error = %broken, "connection to a replica lost");
-            is_reported = true;
+            is_outage_logged = true;
         }
 
         let pause = backoff.next(&mut rand::rng());
         tokio::time::sleep(pause).await;
+
+        // The messages that were queued during the pause are outdated. Raft sends again what still
+        // matters.
         while waiting.try_recv().is_ok() {}
     }
 }
@@ -244,7 +251,7 @@ async fn report_if_ended(peer: Peer, reports: Reports) {
 
 /// How a stream ended without an error.
 enum End {
-    /// It was closed here.
+    /// This replica has closed the stream.
     Closed,
     /// The peer wants a new connection, with the newest certificate.
     Renew,
@@ -293,7 +300,8 @@ async fn stream(
             biased;
             result = &mut call => return ended(result),
             sent = requests.send(request) => {
-                // The call owns the other end. It has ended.
+                // The call owns the receiver of the requests. So a failed send means that the call
+                // has ended, and its result has the reason.
                 if sent.is_err() {
                     return ended((&mut call).await);
                 }
@@ -302,7 +310,8 @@ async fn stream(
     }
 
     drop(requests);
-    // It does not matter whether the last messages arrive.
+    // Give the peer a moment to take the last messages. The result is ignored, because Raft
+    // tolerates their loss.
     let _ = tokio::time::timeout(GOODBYE_TIMEOUT, call).await;
     Ok(End::Closed)
 }

@@ -13,16 +13,17 @@ use trimtab_proto::v1::{Rollout, RolloutTarget};
 use crate::output::format::format_seconds;
 use crate::output::rollout::share;
 
-/// `EX_TEMPFAIL` of sysexits.h.
+/// The exit code with which a command asks to be run again: `EX_TEMPFAIL` of sysexits.h.
 const ASK_AGAIN: i32 = 75;
 
 /// The exit codes of a shell for a command that is not executable, or not found.
 const NOT_STARTED: [i32; 2] = [126, 127];
 
-/// The pause before a command runs again. It is shorter with shorter steps.
+/// The longest pause before a command runs again. If the step time is shorter, that is used.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// How long output is read after the shell has ended. A process that it started may keep the pipe.
+/// How long output is read after the shell has ended. A process that the shell started may keep the
+/// pipe open, so the end of the output may never come.
 const OUTPUT_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -81,7 +82,8 @@ async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::
         while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
             output.extend_from_slice(&buffer[..length]);
             output.drain(..output.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX));
-            // Our stdout has only the result. A closed stderr must not fail the check.
+            // The output goes to stderr, because stdout is reserved for the result. An error is
+            // ignored, because a closed stderr must not fail the check.
             let _ = io::stderr().write_all(&buffer[..length]);
         }
     };
@@ -155,7 +157,7 @@ impl Drop for Shell {
     fn drop(&mut self) {
         use rustix::process::{Pid, Signal, kill_process_group};
 
-        // A shell that was waited for has no id.
+        // A shell that has ended and was waited for has no id any more, and gets no signal.
         let id = self.0.id().and_then(|id| i32::try_from(id).ok());
         if let Some(group) = id.and_then(Pid::from_raw) {
             // This fails if all processes of the group have ended.

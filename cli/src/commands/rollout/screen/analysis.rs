@@ -72,14 +72,16 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
 
     let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
     text += &table(&release_signals, &step, &headings);
-    // These values belong to no release, so they must not stand in the column of one.
+    // The signal `service` compares all calls with the baseline. It gets its own table, because
+    // under the names of the releases its values would be misread.
     text += &table(
         &service_signals,
         &step,
         &["ALL CALLS".to_owned(), "BASELINE".to_owned()],
     );
 
-    // The headline has the reason that decides.
+    // A reason that the headline already has is not repeated. An empty problem is contained in any
+    // headline, so it is skipped too.
     if !rollout.message.contains(&analysis.control_problem) {
         text += &wrapped("the control is worse:", BAD, &analysis.control_problem);
     }
@@ -89,8 +91,8 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     text + &names(&folded, SignalAnswer::NotJudged, "not judged:", FAINT)
 }
 
-/// Shows one row for each metric. `headings` are those of the two compared values. The text is
-/// empty without signals.
+/// Shows one row for each metric. `headings` name the columns of the two compared values. The text
+/// is empty without signals.
 fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> String {
     if signals.is_empty() {
         return String::new();
@@ -159,7 +161,7 @@ fn answer(signal: &SignalResult) -> (&'static str, Style) {
 }
 
 fn cells(metric: &Metric) -> [Cell; 4] {
-    let shown = |value: Option<f64>| match (value, metric.unit()) {
+    let format_value = |value: Option<f64>| match (value, metric.unit()) {
         (None, _) => NOTHING.to_owned(),
         (Some(count), MetricUnit::Count) => format_count(count as u64),
         (Some(part), MetricUnit::Ratio) => format!("{:.2}%", part * 100.0),
@@ -176,10 +178,10 @@ fn cells(metric: &Metric) -> [Cell; 4] {
     [
         metric.name.as_str().into(),
         Cell::styled(
-            shown(metric.canary),
+            format_value(metric.canary),
             if metric.is_beyond { NOTICE } else { PLAIN },
         ),
-        shown(metric.control).into(),
-        shown(metric.threshold).into(),
+        format_value(metric.control).into(),
+        format_value(metric.threshold).into(),
     ]
 }

@@ -35,9 +35,11 @@ impl WatchProtocol {
             return;
         }
 
-        let all = !std::mem::replace(&mut self.has_reported, true);
+        let includes_unchanged = !self.has_reported;
+        self.has_reported = true;
+
         let services = subscriptions.services().map(WatchedService::loads);
-        let reports = take_reports(services, now, all).into_iter();
+        let reports = take_reports(services, now, includes_unchanged).into_iter();
         self.outbox.extend(reports.map(Request::LoadReports));
     }
 }
@@ -49,17 +51,20 @@ pub fn last_report(
     services: &[Arc<Loads>],
     now: Instant,
 ) -> Vec<wire::WatchRequest> {
-    let mut reports = take_reports(services.iter(), now, false);
+    let includes_unchanged = false;
+    let mut reports = take_reports(services.iter(), now, includes_unchanged);
     if reports.is_empty() {
         return Vec::new();
     }
 
-    // No later report would end these calls.
+    // This is the last report. A call that it reported as in flight would never be reported as
+    // ended.
     for load in reports.iter_mut().flat_map(|report| &mut report.loads) {
         load.in_flight = 0;
     }
 
-    // The registry waits for no ack of an observer.
+    // This stream sends no acks. It connects as an observer, because the registry does not wait for
+    // the acks of observers.
     let hello = Request::Hello(wire::Hello {
         observer: true,
         ..hello(caller)
@@ -79,17 +84,17 @@ pub fn last_report(
         .collect()
 }
 
-/// Takes the counts since the last report. With `all`, unchanged groups are included.
+/// Takes the counts since the last report, and converts them to messages.
 fn take_reports<'a>(
     services: impl Iterator<Item = &'a Arc<Loads>>,
     now: Instant,
-    all: bool,
+    includes_unchanged: bool,
 ) -> Vec<wire::LoadReports> {
     let mut loads = Vec::new();
     let mut instance_errors = Vec::new();
     for service_loads in services {
         let service = service_loads.service();
-        for report in service_loads.report(now, all) {
+        for report in service_loads.report(now, includes_unchanged) {
             let instances = report.counts.instances.iter();
             instance_errors.extend(instances.map(|(id, counts)| wire::InstanceErrors {
                 service: service.to_string(),
@@ -105,6 +110,7 @@ fn take_reports<'a>(
         }
     }
 
+    // A report has room for a limited number of instances, so those with most errors are kept.
     instance_errors.sort_by_key(|instance| Reverse((instance.errors, instance.client_errors)));
     instance_errors.truncate(REPORTED_INSTANCES_MAX);
 

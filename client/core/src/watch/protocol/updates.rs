@@ -32,6 +32,7 @@ impl WatchProtocol {
                 return Ok(None);
             }
         };
+        // The replica may have sent the update before it received an unsubscribe.
         if !self.subscribed.contains_key(service.as_str()) {
             return Ok(None);
         }
@@ -43,18 +44,23 @@ impl WatchProtocol {
         let known = &watched.state;
         let is_first = !self.subscription(&service).has_state;
         let has_other_view = self.is_other_view(known);
+        // A new registry may not know all instances yet, so the view of the earlier registry stays
+        // in use. `replace_other_views` requests the new view when that time is over.
         if self.keep_views_until.is_some() && has_other_view {
             return Ok(None);
         }
 
-        // A replica without a leader may be behind.
+        // The first state from a replica that has all confirmed changes replaces even a higher
+        // revision, because that revision cannot have come from this registry. Any other replica
+        // may just be behind.
         let replaces_any = is_first && self.is_current;
         self.subscription(&service).has_state = true;
+        // Only a delta can ask for a delayed ack. `apply_delta` schedules that one.
         if !matches!(update, Response::Delta(_)) {
             self.schedule_ack(&service, known, Duration::ZERO);
         }
 
-        let newer = match update {
+        let next_state = match update {
             Response::View(update) => {
                 self.subscription(&service).awaits_view = false;
                 self.decode_view(&service, known, &update, replaces_any)?
@@ -65,6 +71,8 @@ impl WatchProtocol {
                 self.absent(known, absent.revision, replaces_any)
             }
             Response::Unchanged(_) => {
+                // The replica takes this process to have its view. If that is wrong, the whole view
+                // must be requested.
                 if has_other_view || !matches!(known, ViewState::Present { .. }) {
                     self.resubscribe(&service)?;
                 }
@@ -72,15 +80,16 @@ impl WatchProtocol {
             }
             Response::Welcome(_) | Response::GoingAway(_) | Response::Revoked(_) => None,
         };
-        let Some(newer) = newer else {
+        let Some(next_state) = next_state else {
             return Ok(None);
         };
 
-        if newer.revision() < watched.state.revision() {
-            // Otherwise no ack of the new revision would be sent.
+        if next_state.revision() < watched.state.revision() {
+            // Acks are sent only for revisions above the last ack. Without this reset, the lower
+            // revision would never be acknowledged.
             self.subscription(&service).acked = 0;
         }
-        watched.state = newer;
+        watched.state = next_state;
         Ok(Some(service))
     }
 
@@ -203,12 +212,13 @@ impl WatchProtocol {
         }
     }
 
-    /// The state after the replica reported that the service is not registered.
+    /// The state after the replica reported that the service is not registered. `None` if the known
+    /// state stays in use.
     fn absent(&self, known: &ViewState, revision: u64, replaces_any: bool) -> Option<ViewState> {
         let cluster = self.cluster;
         let replaces = match known {
             ViewState::Unknown => true,
-            known if !is_other(known.source().cluster(), cluster) => {
+            known if !is_other_cluster(known.source().cluster(), cluster) => {
                 replaces_any || revision > known.revision()
             }
             ViewState::Absent { .. } => true,
@@ -253,7 +263,7 @@ impl WatchProtocol {
 fn replaces(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool {
     match known {
         ViewState::Unknown => true,
-        known if is_other(known.source().cluster(), cluster) => true,
+        known if is_other_cluster(known.source().cluster(), cluster) => true,
         ViewState::Absent { revision, .. } => update.revision > *revision,
         ViewState::Present {
             view,
@@ -271,6 +281,6 @@ fn replaces(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool 
 
 /// Whether the cluster `known` differs from the cluster `replica`. `replica` is 0 until the replica
 /// has sent its cluster id.
-fn is_other(known: u64, replica: u64) -> bool {
+fn is_other_cluster(known: u64, replica: u64) -> bool {
     replica != 0 && known != replica
 }

@@ -42,6 +42,8 @@ pub(super) fn without(
         _ => false,
     };
 
+    // There are two candidates: the newest weights in the history that have groups which can take
+    // calls, and the weights from before the raise. Rules 1 and 2 choose between them.
     let last_with_calls = service
         .history()
         .find_map(|change| change.after.weights.keep(can_take_calls));
@@ -59,6 +61,18 @@ pub(super) fn without(
         (None, None) => return Err(no_other_group(service, current, raise)),
     };
 
+    limit_newer_releases(service, current, earlier, is_newer, has_instances, force)
+}
+
+/// Applies rule 3: a release that is newer than the one that is taken back gains no weight.
+fn limit_newer_releases(
+    service: &Service,
+    current: &Route,
+    earlier: Earlier,
+    is_newer: impl Fn(&GroupName) -> bool,
+    has_instances: impl Fn(&GroupName) -> bool,
+    force: bool,
+) -> Result<Earlier, NoWayBack> {
     let weights = &earlier.route.weights;
     let rises =
         |(name, weight): &(&GroupName, u32)| is_newer(name) && *weight > current.weights.get(name);
@@ -66,7 +80,8 @@ pub(super) fn without(
         return Ok(earlier);
     };
 
-    // Callers would send the share of a group without instances to the newer release.
+    // The rest of the calls needs an older group that has instances. Callers would send the share
+    // of a group without instances to the newer release after all.
     let has_older = weights
         .iter()
         .any(|(name, _)| !is_newer(name) && has_instances(name));
@@ -92,6 +107,7 @@ fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> E
     }
 }
 
+/// The reason for the refusal if no group is left that could take the calls.
 fn no_other_group(service: &Service, current: &Route, raise: Option<&RouteChange>) -> NoWayBack {
     let service = service.name().clone();
     let before = raise.and_then(|raise| raise.before.as_deref());

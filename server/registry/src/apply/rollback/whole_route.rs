@@ -11,6 +11,8 @@ use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::Service;
 
+/// The route before the last change that is still in effect. The search starts at the change that
+/// first created the current route, so repeated rollbacks go further and further back.
 pub(super) fn before_last_change(service: &Service, current: &Route) -> Result<Earlier, Rejection> {
     let mut origin = service.origin();
     for change in service.history() {
@@ -44,6 +46,7 @@ pub(super) fn before_last_change(service: &Service, current: &Route) -> Result<E
     Err(no_way_back(service, current, why))
 }
 
+/// The route that the change with this revision has set.
 pub(super) fn at_revision(service: &Service, revision: Revision) -> Result<Earlier, Rejection> {
     let revision_of = |change: Option<&Arc<RouteChange>>| change.map(|change| change.revision);
     let change = service

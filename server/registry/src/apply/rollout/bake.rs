@@ -12,7 +12,8 @@ use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
 use crate::model::state::Registry;
 
 impl Registry {
-    /// A request for the same canary and plan joins the running bake, so it is safe to repeat.
+    /// Starts a bake. A request for the same canary and plan joins the running bake, so the request
+    /// is safe to repeat.
     pub(super) fn start_bake(
         &mut self,
         at: Position,
@@ -85,7 +86,8 @@ impl Registry {
             return Err(RolloutRefusal::HasNoCalls { service, group }.into());
         }
 
-        // A release that has all calls is compared with the calls of those that it has replaced.
+        // A release that has all calls has no control with weight. It is compared with the earlier
+        // calls of the releases that it has replaced.
         let controls: Vec<_> = match route.weights.only() {
             Some(_) => service.replaced_by(&named.group).cloned().collect(),
             None => route

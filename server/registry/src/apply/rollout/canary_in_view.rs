@@ -43,7 +43,8 @@ impl Registry {
             _ => None,
         });
 
-        // Even a shift that changes no weight ends the analysis of a shipped release.
+        // Even a shift that changes no weight ends the analysis of a shipped release. Such a shift
+        // may have no event, so its services are taken from the command.
         let shifts = match command {
             Command::Shift(asked) => &asked.shifts[..],
             _ => &[],
@@ -65,6 +66,7 @@ impl Registry {
             .collect()
     }
 
+    /// The group that a rollout or a bake judges in a service, from its first step on.
     pub(crate) fn canary_for_view(&self, service: &ServiceName) -> Option<GroupName> {
         let mut rollouts = self.rollouts.with_bakes(service);
         let judged = rollouts.find(|rollout| rollout.is_judged() && rollout.step.is_some())?;

@@ -42,11 +42,13 @@ impl Registry {
             Move::GiveUp if is_baking => {
                 self.set_state(at, &mut rollout, State::Inconclusive, finding, change)
             }
+            // A bake never changes weights, so the moves below do not apply to it.
             _ if rollout.is_bake() => return Err(RolloutRefusal::Changed.into()),
             Move::Warn if rollout.is_judged() => self.no_change(at),
             Move::Hold if is_running => {
                 self.set_state(at, &mut rollout, State::Held, finding, change)
             }
+            // A rollout that is done keeps its state. People are notified only of a new cause.
             Move::Hold if rollout.can_step_back => {
                 let before = std::mem::replace(&mut rollout.finding, finding);
                 if before.cause != rollout.finding.cause {
@@ -84,7 +86,9 @@ impl Registry {
             Move::TryRollBack if is_running && rollout.step > Some(0) => {
                 self.check_roll_back(&rollout)?;
 
-                // If the trial fails, the canary must get no more calls than it has now.
+                // If the trial fails, the canary must get no more calls than it has now. A return
+                // leads to `stepped_back_from`, so an earlier, higher position is cleared here, and
+                // `go_to_step` records the current one.
                 rollout.stepped_back_from = None;
                 let forced = Change {
                     force: true,
@@ -123,6 +127,7 @@ impl Registry {
         Ok(self.finish(at, rollout, done))
     }
 
+    /// Goes to a higher step, if all groups have the capacity for it.
     fn raise_share(
         &mut self,
         at: Position,
@@ -137,7 +142,8 @@ impl Registry {
         let done = self.go_to_step(at, rollout, step, change)?;
         rollout.finding = finding;
 
-        // A promotion does not set this, because it overrules the analysis.
+        // Only a rollout that the leader has finished can step back. After a promotion it cannot,
+        // because the operator has overruled the analysis.
         rollout.can_step_back = rollout.state == State::Done && self.keeps_controls(rollout);
         Ok(done)
     }
@@ -164,6 +170,7 @@ impl Rollout {
     }
 }
 
+/// The reason for a move, as the history shows it.
 fn reason(rollout: &Rollout, asked: &MoveRollout) -> String {
     match (asked.to, rollout.step) {
         (Move::Advance, None) => "the first step".to_owned(),

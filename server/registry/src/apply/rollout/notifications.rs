@@ -10,7 +10,8 @@ use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Cause, Notification, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
 
-/// Limits the notifications of a rollout, because none is ever confirmed without a webhook.
+/// The maximum number of notifications that a rollout keeps. Without a webhook none is ever
+/// confirmed, so the list would otherwise only grow.
 const NOTIFICATIONS_MAX: usize = 32;
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
@@ -41,7 +42,7 @@ impl Registry {
 impl Rollout {
     /// Adds a notification if the change since `before` has one.
     pub(super) fn notify(&mut self, before: Option<&Rollout>) {
-        // The script that waits for a bake acts on its verdict.
+        // A bake has no notifications, because the script that waits for it acts on its verdict.
         if self.is_bake() {
             return;
         }
@@ -66,7 +67,8 @@ impl Rollout {
         self.add_notification(kind, &message, self.revision, self.changed_at_ms);
     }
 
-    /// A pause for the check of a deploy job ends without a person.
+    /// Whether the rollout is paused until an operator acts. A pause for the check of a deploy job
+    /// does not count, because the job ends it.
     fn awaits_operator(&self) -> bool {
         self.state == State::Paused && self.finding.cause != Cause::Check
     }

@@ -16,18 +16,19 @@ use crate::model::route::shares;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// A rollback without a group means the canary of a live rollout. Before the first step it
-    /// would otherwise undo the release before. The same holds after the rollout was rolled back,
-    /// until the route changes again: the operator was only later than the rollout.
+    /// Fills in the group of a rollback that names none. During a live rollout, such a rollback
+    /// means the canary. Before the first step it would otherwise undo the previous release. It
+    /// also means the canary after the rollout was rolled back, until the route changes again: the
+    /// operator wanted the same as the rollout, and was only slower.
     pub(crate) fn rollback_target<'a>(&self, asked: &'a RollbackTarget) -> Cow<'a, RollbackTarget> {
         let newest = self.rollouts.without_bakes(&asked.service).next();
-        let meant = newest.filter(|rollout| {
+        let meant_rollout = newest.filter(|rollout| {
             rollout.is_live()
                 || (rollout.state == State::RolledBack
                     && self.newest_route([&asked.service]) <= rollout.revision)
         });
 
-        let canary = meant.and_then(|rollout| rollout.canary(&asked.service));
+        let canary = meant_rollout.and_then(|rollout| rollout.canary(&asked.service));
         match (canary, &asked.undo) {
             (Some(canary), Undo::Group(None)) => Cow::Owned(RollbackTarget {
                 undo: Undo::Group(Some(canary.group.clone())),
@@ -72,11 +73,11 @@ impl Registry {
             }
 
             let finding = by_operator("rolled back", change);
-
             let warnings = &mut done.outcome.warnings;
             warnings.push(format!("this ends the rollout of {}", target.service).into());
             warnings.extend(self.unjudged_warnings(&rollout));
 
+            // Each canary that still has calls causes a warning. Without any, all were rolled back.
             let is_complete = self.unjudged_warnings(&rollout).is_empty();
             self.end(at, rollout, is_complete, finding, change);
         }
@@ -104,6 +105,7 @@ impl Registry {
         let canary = rollout.canary(&target.service);
         let is_undone = rollout.state == State::Done
             && canary.is_some_and(|canary| self.is_rolled_back(canary));
+        // If this command has changed the rollout, it has already warned about the canaries.
         if (rollout.is_live() || is_undone) && rollout.revision != at.revision() {
             self.unjudged_warnings(rollout)
         } else {
@@ -146,7 +148,9 @@ impl Registry {
             let warnings = &mut done.outcome.warnings;
             warnings.push(format!("this ends the rollout of {}", shift.service).into());
             warnings.extend(self.unjudged_warnings(&rollout));
-            self.end(at, rollout, false, finding, &asked.change);
+
+            let is_rolled_back = false;
+            self.end(at, rollout, is_rolled_back, finding, &asked.change);
         }
     }
 
@@ -164,6 +168,7 @@ impl Registry {
         }
     }
 
+    /// Ends or updates the rollouts of a service after a change of its weights.
     fn follow(&mut self, at: Position, change: &RouteChange) {
         let weights = &change.after.weights;
         if !change.changes_weights() {
@@ -178,7 +183,8 @@ impl Registry {
             .without_bakes(&change.service)
             .cloned()
             .collect();
-        for (age, rollout) in rollouts.iter().enumerate() {
+        for (index, rollout) in rollouts.iter().enumerate() {
+            // This command has already updated the rollout.
             if rollout.revision == at.revision() {
                 continue;
             }
@@ -186,7 +192,9 @@ impl Registry {
                 continue;
             };
 
-            let is_undone = age == 0 && rollout.state == State::Done && self.is_rolled_back(canary);
+            let is_newest = index == 0;
+            let is_undone =
+                is_newest && rollout.state == State::Done && self.is_rolled_back(canary);
             let uses_control = canary.controls.iter().any(|group| weights.get(group) > 0);
             let mut changed = Rollout::clone(rollout);
 
@@ -197,12 +205,15 @@ impl Registry {
                     .iter()
                     .all(|canary| self.is_rolled_back(canary));
                 changed.route_revision = at.revision();
-                let time = rollout.own_change("", change.at_ms);
-                self.end(at, changed, is_complete, finding, &time);
+                let ending = rollout.own_change("", change.at_ms);
+                self.end(at, changed, is_complete, finding, &ending);
             } else if rollout.is_open() {
+                // A control that has calls again must not be torn down, and a step back must not
+                // undo the new weights.
                 changed.awaits_teardown &= !uses_control;
                 changed.can_step_back = false;
-                // It keeps its revision, which shows that the route is newer.
+                // The rollout keeps its revision, so that a comparison of revisions shows that the
+                // route was changed after the rollout.
                 self.rollouts.store(Arc::new(changed));
             }
         }
@@ -231,6 +242,7 @@ impl Registry {
         }
     }
 
+    /// Ends a rollout: as rolled back if all its canaries were, and otherwise as taken over.
     fn end(
         &mut self,
         at: Position,

@@ -61,7 +61,9 @@ impl Registry {
                 };
                 self.record_restart(&asked.service, id, exit);
             }
+            // The same process registers again and was not SUSPECT, so no end was recorded.
             Some(before) if before.suspect_since().is_none() => {}
+            // The process has only lost its lease, so its recorded end was not one.
             _ if asked.instance.first_lease.is_some() => self.forget_restart(&asked.service, id),
             _ => {}
         }
@@ -81,6 +83,8 @@ impl Registry {
         Some(restart.exit)
     }
 
+    /// The record for the end of an instance. `None` if no rollout counts this end, or if it is
+    /// recorded already.
     fn new_restart(&self, service: &ServiceName, id: &InstanceId, exit: Exit) -> Option<Restart> {
         let (rollout, canary) = self.judged_canary(service)?;
         let service = self.service(service)?;
@@ -91,7 +95,9 @@ impl Registry {
             exit,
         };
 
-        // A source repeats the last end of each instance, also one that was dropped here.
+        // A source repeats the last end of each instance, also an end that was dropped from the
+        // full list. So that it is not recorded again, an end must then be newer than the oldest
+        // one kept.
         let since_ms = match canary.restarts.first() {
             Some(oldest) if canary.restarts.len() >= RESTARTS_MAX => {
                 oldest.exit.at_ms.saturating_add(1)
@@ -111,7 +117,9 @@ impl Registry {
         Some((rollout, rollout.canary(service)?))
     }
 
-    /// The rollout keeps its revision. Otherwise a crash loop could outdate each move.
+    /// Changes the restarts of a service's canary. The rollout keeps its revision, because a move
+    /// of the leader is refused if the revision has changed. Otherwise a crash loop could block all
+    /// moves, also the rollback.
     fn edit_restarts(&mut self, service: &ServiceName, edit: impl FnOnce(&mut Vec<Restart>)) {
         let Some((rollout, _)) = self.judged_canary(service) else {
             return;

@@ -82,6 +82,8 @@ impl Registry {
         asked.iter().all(is_included).then(|| Arc::clone(newest))
     }
 
+    /// Starts a new rollout. An error may leave the registry half changed, so `self` must be a
+    /// copy.
     fn start(&mut self, at: Position, asked: &StartRollout) -> Result<Done, Rejection> {
         let change = &asked.change;
         let mut teardown_events = Vec::new();
@@ -106,9 +108,9 @@ impl Registry {
         let mut canaries = asked
             .canaries
             .iter()
-            .map(|asked| self.canary(asked, change.at_ms))
+            .map(|asked| self.new_canary(asked, change.at_ms))
             .collect::<Result<Vec<_>, _>>()?;
-        canaries.sort_by(|one, other| one.service.cmp(&other.service));
+        canaries.sort_by(|left, right| left.service.cmp(&right.service));
 
         for canary in &canaries {
             self.interrupt_bake(
@@ -129,6 +131,7 @@ impl Registry {
             Ok(()) => done.append(self.go_to_step(at, &mut rollout, 0, change)?),
         }
 
+        // The first step may have announced the same service, and one event is enough.
         for event in teardown_events {
             if !done.events.contains(&event) {
                 done.events.push(event);
@@ -185,7 +188,8 @@ impl Registry {
         Ok(done)
     }
 
-    fn canary(&self, asked: &NewCanary, at_ms: u64) -> Result<Canary, Rejection> {
+    /// Creates the canary of one service. Its controls are the other groups that have weight.
+    fn new_canary(&self, asked: &NewCanary, at_ms: u64) -> Result<Canary, Rejection> {
         let (service, route) = self.current(&asked.service, None)?;
         let weighted = route.weights.iter().map(|(group, _)| group.clone());
         let controls: Vec<_> = weighted.filter(|group| *group != asked.group).collect();
@@ -196,10 +200,10 @@ impl Registry {
 
         // With a newer control, the first step would give most calls of this group to a release
         // that was never judged.
-        let number = |name| service.group(name).map(|group| group.release_number);
+        let release_number = |name| service.group(name).map(|group| group.release_number);
         let newer = controls
             .iter()
-            .find(|name| number(name) > number(&asked.group));
+            .find(|name| release_number(name) > release_number(&asked.group));
         if let Some(newer) = newer
             && route.weights.get(&asked.group) > 0
         {
@@ -220,8 +224,10 @@ impl Registry {
             restarts: Vec::new(),
         };
 
-        // A group that has calls already may have no earlier route to return to.
-        self.plan_roll_back(&canary, true)?;
+        // A group that has calls already may have no earlier route to return to. Its rollout could
+        // not be rolled back, so it is refused. The plan itself is not needed.
+        let force = true;
+        self.plan_roll_back(&canary, force)?;
         Ok(canary)
     }
 }

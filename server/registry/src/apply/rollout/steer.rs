@@ -51,7 +51,8 @@ impl Registry {
     /// Checks that a request means the release of this rollout.
     ///
     /// # Errors
-    /// It names another group. Or it is an abort that names no release, and the rollout has ended.
+    /// The request names another group. Or it is an abort that names no release, and the rollout
+    /// has ended.
     pub fn check_release(
         &self,
         rollout: &Rollout,
@@ -60,7 +61,8 @@ impl Registry {
         let canary = check_group(rollout, asked)?;
 
         let is_named = asked.group.is_some() || asked.expected_id.is_some();
-        // After a later change of the route, the operator may mean that change.
+        // An abort of a rollout that is rolled back counts as a repetition, but only until the
+        // route changes again. After that, the operator may mean the later change.
         let is_repeated = rollout.state == State::RolledBack
             && self.newest_route([&asked.service]) <= rollout.route_revision.max(rollout.id);
         if asked.action != Action::Abort || is_named || rollout.is_live() || is_repeated {
@@ -93,6 +95,7 @@ impl Registry {
         }
     }
 
+    /// Carries out an operator's action, if the state of the rollout allows it.
     fn steer(
         &mut self,
         at: Position,
@@ -131,6 +134,7 @@ impl Registry {
         }
     }
 
+    /// Goes to `step` without waiting for a verdict.
     fn promote(
         &mut self,
         at: Position,
@@ -138,7 +142,7 @@ impl Registry {
         step: u32,
         change: &Change,
     ) -> Result<Done<Routed>, Rejection> {
-        let from = percent(rollout.share());
+        let percent_before = percent(rollout.share());
 
         // A promotion overrules the finding. Otherwise the leader would undo it at once.
         if rollout.state == State::Held || rollout.stepped_back_from.is_some() {
@@ -150,7 +154,7 @@ impl Registry {
             .go_to_step(at, rollout, step, change)
             .map_err(without_min_ready)?;
         if rollout.state == State::Done {
-            let verb = format!("promoted from {from}% to all calls, without a verdict,");
+            let verb = format!("promoted from {percent_before}% to all calls, without a verdict,");
             rollout.finding = by_operator(&verb, change);
         }
         Ok(done)
@@ -183,6 +187,7 @@ fn check_group<'a>(
     }
 }
 
+/// Refuses a request that expects another rollout, or a check for which the rollout does not wait.
 fn check_conditions(rollout: &Rollout, asked: &SteerRollout) -> Result<(), RolloutRefusal> {
     let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
     let is_checked = |step| awaits_check && rollout.step == Some(step);
@@ -194,6 +199,8 @@ fn check_conditions(rollout: &Rollout, asked: &SteerRollout) -> Result<(), Rollo
     }
 }
 
+/// The refusal of an action that the state of the rollout does not allow, with a command to use
+/// instead.
 fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRefusal {
     let Some(canary) = rollout.canary(service) else {
         return RolloutRefusal::Unknown(rollout.id);

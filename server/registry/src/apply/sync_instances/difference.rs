@@ -11,6 +11,9 @@ use crate::model::state::Registry;
 /// The size of the texts in one command, in bytes. It keeps the log entry far below its limit.
 const PART_BYTES: usize = 256 << 10;
 
+/// An estimate of the bytes that the tag and the length of one text take in a command.
+const FRAMING_BYTES: usize = 8;
+
 impl Registry {
     /// The commands that make the instances of a source equal to `complete.put`, in order. There is
     /// at least one, and it may change nothing. Removals come last, so that callers always have
@@ -51,6 +54,7 @@ impl Registry {
     }
 }
 
+/// Splits a difference into commands of at most [`PART_BYTES`].
 struct Parts {
     full: Vec<SyncInstances>,
     current: SyncInstances,
@@ -59,6 +63,8 @@ struct Parts {
 }
 
 impl Parts {
+    /// Returns the command that takes the next `bytes`. Starts a new command if the current one is
+    /// full.
     fn with_room(&mut self, bytes: usize) -> &mut SyncInstances {
         if self.bytes + bytes > PART_BYTES {
             self.full.push(self.current.clone());
@@ -90,6 +96,7 @@ fn with_each_group_first(instances: Vec<SyncedInstance>) -> impl Iterator<Item =
     first.into_iter().chain(rest)
 }
 
+/// An estimate of the size of an instance in a command, in bytes.
 fn bytes(instance: &SyncedInstance) -> usize {
     let texts = [
         instance.id.as_str(),
@@ -104,7 +111,6 @@ fn bytes(instance: &SyncedInstance) -> usize {
             .map_or("", |identity| identity.as_str()),
     ];
 
-    // Each text has a tag and a length.
-    let framing = 8 * (texts.len() + instance.metadata.iter().count());
+    let framing = FRAMING_BYTES * (texts.len() + instance.metadata.iter().count());
     framing + instance.metadata.bytes() + texts.map(str::len).iter().sum::<usize>()
 }

@@ -12,27 +12,27 @@ use crate::model::text::{Identity, Reason};
 pub struct SyncedInstance {
     /// The instance id, unique within the service.
     pub id: InstanceId,
-    /// The release it runs.
+    /// The group, which is the release that the instance runs.
     pub group: GroupName,
     /// The address that callers connect to.
     pub address: Address,
-    /// Its failure domain.
+    /// The failure domain of the instance.
     pub zone: Zone,
-    /// Its weight within the group.
+    /// The weight of the instance within its group.
     pub capacity: Capacity,
     /// Further attributes for callers.
     pub metadata: Metadata,
-    /// SUSPECT: the source cannot tell whether it runs.
+    /// The status of the instance. SUSPECT means that the source cannot tell whether it runs.
     pub status: Status,
-    /// The identity that its certificate must prove. `None`: it serves plain text.
+    /// The identity that the instance's certificate must prove. `None` if it serves plain text.
     pub tls_identity: Option<TlsIdentity>,
-    /// The namespace that controls it.
+    /// The namespace that controls the instance.
     pub namespace: Namespace,
-    /// What runs it.
+    /// The workload that runs the instance.
     pub workload: Workload,
-    /// The last end of its program.
+    /// The last time that the program of the instance ended, and how.
     pub last_exit: Option<Exit>,
-    /// Why it is not READY.
+    /// Why the instance is not READY.
     pub reason: Reason,
 }
 
@@ -77,7 +77,7 @@ pub struct AllowSource {
     pub service: ServiceName,
     /// The namespace.
     pub from: SourceNamespace,
-    /// Deny the instances.
+    /// Whether to deny and remove the instances, instead of allowing them.
     pub deny: bool,
     /// Author, reason and time.
     pub change: Change,

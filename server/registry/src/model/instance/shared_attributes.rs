@@ -19,7 +19,7 @@ pub(crate) struct SharedAttributes {
     pub(crate) tls_identity: Option<TlsIdentity>,
     pub(crate) may_take_address: bool,
     pub(crate) registered_by: Identity,
-    /// Set for a synced instance.
+    /// Where a synced instance comes from. `None` for an instance with a lease.
     pub(crate) origin: Option<Arc<Origin>>,
 }
 
@@ -90,7 +90,9 @@ impl Attributes {
             }
         }
 
-        // The pairs that two instances of a release have in common are usually those of all.
+        // No neighbor has attributes that fit, so new ones are stored. The metadata that this
+        // instance has in common with another one of its release is usually common to all of them.
+        // Only that part goes into the shared attributes, so that later instances can use them.
         let mut own_metadata = Metadata::default();
         if let Some(neighbor) = neighbors
             .iter()

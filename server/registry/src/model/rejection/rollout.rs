@@ -109,7 +109,7 @@ pub enum RolloutRefusal {
     WrongState {
         /// The service.
         service: ServiceName,
-        /// Its canary.
+        /// The canary of the rollout.
         canary: GroupName,
         /// The state.
         state: String,

@@ -14,9 +14,9 @@ pub struct TooFewReady {
     pub group: GroupName,
     /// The weight that the group has or would get, in parts per 10,000.
     pub weight: u32,
-    /// The number of its instances.
+    /// The number of instances in the group.
     pub instances: u32,
-    /// The number of its ready instances.
+    /// The number of ready instances in the group.
     pub ready: u32,
     /// The capacity of the ready instances.
     pub ready_capacity: u64,

@@ -8,7 +8,7 @@ use crate::model::revision::Revision;
 pub struct Notification {
     /// The revision of the change. It is unique within the rollout.
     pub revision: Revision,
-    /// In milliseconds since the Unix epoch.
+    /// The time of the change, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// What has happened.
     pub kind: NotificationKind,
@@ -21,21 +21,21 @@ pub struct Notification {
 /// What has happened to a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotificationKind {
-    /// It has started.
+    /// The rollout has started.
     Started,
-    /// It has returned to an earlier step.
+    /// The rollout has returned to an earlier step.
     SteppedBack,
-    /// It is held.
+    /// The rollout is held.
     Held,
-    /// Its canaries have lost all calls.
+    /// The canaries have lost all calls.
     RolledBack,
-    /// Its canaries have got all calls.
+    /// The canaries have got all calls.
     Shipped,
     /// A control is worse than its canary, so a rollback may do harm.
     ControlWorse,
-    /// It is paused, and waits for an operator.
+    /// The rollout is paused, and waits for an operator.
     Paused,
-    /// An operator has changed the weights, which has ended it.
+    /// An operator has changed the weights, which has ended the rollout.
     TakenOver,
     /// A canary is worse than its control, but the rollout may not or cannot roll it back.
     CanaryWorse,

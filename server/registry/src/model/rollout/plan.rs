@@ -8,6 +8,11 @@ const STEPS_MAX: usize = 20;
 const QUERIES_MAX: usize = 8;
 const DAY_SECONDS: u32 = 24 * 60 * 60;
 
+/// The longest time of a step, of the bake and of a check, in days.
+const STEP_DAYS_MAX: u32 = 1;
+/// The longest time from the end of a rollout to the teardown of its controls, in days.
+const TEARDOWN_DELAY_DAYS_MAX: u32 = 30;
+
 /// The highest share of the bake. Above it, instances of the canary have more load than those of
 /// the control, so their latencies cannot be compared.
 const BAKE_SHARE_MAX: u32 = WHOLE / 2;
@@ -23,9 +28,9 @@ pub struct Plan {
     pub bake_seconds: u32,
     /// The shares of the steps after which the rollout pauses.
     pub pause_at: Vec<u32>,
-    /// Whether it pauses after each step for the check of a deploy job.
+    /// Whether the rollout pauses after each step for the check of a deploy job.
     pub pause_for_checks: bool,
-    /// The time limit of that check.
+    /// The time limit of a deploy job's check.
     pub check_timeout_seconds: u32,
     /// Changes of the thresholds of signals, such as `latency=1.5x`.
     pub thresholds: Vec<String>,
@@ -39,14 +44,14 @@ pub struct Plan {
     pub ignore: Vec<String>,
     /// Selectors of the instances' counters, each after `must-not-rise=` or `must-not-fall=`.
     pub counters: Vec<String>,
-    /// The names of the operator's PromQL queries that it compares.
+    /// The names of the operator's PromQL queries whose results the analysis compares.
     pub queries: Vec<String>,
     /// Whether the service may get calls that ignore the weights.
     pub allow_bypass: bool,
     /// The time from the end of the last step to the teardown of the controls. `None`: they stay.
     pub teardown_after_seconds: Option<u32>,
-    /// Whether it only judges the share that the canary has, and never changes a weight. The start
-    /// replaces `steps` by that share, which may be all calls.
+    /// Whether the rollout only judges the share that the canary has, and never changes a weight.
+    /// When such a rollout starts, `steps` is replaced by that share, which may be all calls.
     pub keeps_weights: bool,
 }
 
@@ -69,7 +74,9 @@ pub enum IfNoData {
 }
 
 impl Default for Plan {
-    /// A step is at most 5 times the one before. So a bad release fails about as many calls at any
+    /// Each default step is at most 5 times the one before. A bad release is found in the first
+    /// step that has enough calls for a verdict. The step before had too few, so this step cannot
+    /// have many more than are needed. A bad release therefore fails about as many calls at any
     /// rate of calls. The step at 90 % finds releases that fail only under full load.
     fn default() -> Self {
         Self {
@@ -99,7 +106,7 @@ impl Plan {
         self.steps.get(step as usize).copied().unwrap_or(WHOLE)
     }
 
-    /// The index of the bake.
+    /// The index of the bake, which is the last step of at most 50 %. 0 if there is no such step.
     pub fn bake_step(&self) -> u32 {
         let bake = self
             .steps
@@ -108,8 +115,8 @@ impl Plan {
         bake.unwrap_or_default() as u32
     }
 
-    /// Whether it keeps a share at which the canary cannot be compared with its control. Only the
-    /// whole service is then compared, with its baseline.
+    /// Whether the plan keeps the canary at a share that is too high for a comparison with its
+    /// control. The analysis then compares only the whole service with its baseline.
     pub fn judges_only_service(&self) -> bool {
         self.keeps_weights && self.share(0) > BAKE_SHARE_MAX
     }
@@ -119,6 +126,7 @@ impl Plan {
     /// # Errors
     /// The first field that breaks a rule.
     pub fn check(&self) -> Result<(), Invalid> {
+        // With `keeps_weights`, the start replaces the steps, so their values do not matter.
         if !self.keeps_weights {
             self.check_steps()?;
         }
@@ -129,11 +137,11 @@ impl Plan {
             return Err(Invalid::new("queries", self.queries.len(), rule));
         }
 
-        check_time("step_time", self.step_seconds, 1)?;
-        check_time("bake", self.bake_seconds, 1)?;
-        check_time("check_timeout", self.check_timeout_seconds, 1)?;
+        check_time("step_time", self.step_seconds, STEP_DAYS_MAX)?;
+        check_time("bake", self.bake_seconds, STEP_DAYS_MAX)?;
+        check_time("check_timeout", self.check_timeout_seconds, STEP_DAYS_MAX)?;
         if let Some(seconds) = self.teardown_after_seconds {
-            check_time("teardown_after", seconds, 30)?;
+            check_time("teardown_after", seconds, TEARDOWN_DELAY_DAYS_MAX)?;
         }
         Ok(())
     }
@@ -181,6 +189,7 @@ fn as_percent(share: u32) -> String {
     format!("{}%", percent(share))
 }
 
+/// Checks that a time is at least 1 second and at most `days_max` days.
 fn check_time(field: &str, seconds: u32, days_max: u32) -> Result<(), Invalid> {
     if (1..=days_max * DAY_SECONDS).contains(&seconds) {
         return Ok(());

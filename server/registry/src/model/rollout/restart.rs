@@ -5,9 +5,10 @@ use crate::model::name::InstanceId;
 /// The end of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exit {
-    /// In milliseconds since the Unix epoch.
+    /// The time of the end, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// For a signal: 128 plus its number. `None`: no supervisor has reported the end.
+    /// The exit code. After a signal, this is 128 plus the number of the signal. `None` if no
+    /// supervisor has reported the end.
     pub code: Option<u32>,
 }
 
@@ -16,8 +17,8 @@ pub struct Exit {
 pub struct Restart {
     /// The instance.
     pub instance: InstanceId,
-    /// Whether it belongs to the canary, and not to a control.
+    /// Whether the instance belongs to the canary, and not to a control.
     pub is_of_canary: bool,
-    /// When and how it ended.
+    /// When and how the instance ended.
     pub exit: Exit,
 }

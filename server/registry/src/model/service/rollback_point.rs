@@ -24,7 +24,7 @@ pub(crate) struct LastRaise {
 /// Facts about the groups whose weight a change raises from 0.
 #[derive(Default)]
 struct RaisedGroups {
-    /// Whether one of them counts as a new release.
+    /// Whether one of the raised groups counts as a new release.
     has_new: bool,
     /// Whether the change is a rollback, and gives weight to a group that was rolled back.
     undoes_rollback: bool,
@@ -77,6 +77,8 @@ impl Service {
                 undone_by: None,
             });
         } else if let Some(last) = &mut self.last_raise {
+            // The last raise is undone while none of its groups has weight. The first change that
+            // led to this state stays recorded.
             let has_no_weight = |name| change.after.weights.get(name) == 0;
             let undone_by = last.undone_by.take().unwrap_or_else(|| Arc::clone(change));
             last.undone_by = last.change.raised().all(has_no_weight).then_some(undone_by);
@@ -145,10 +147,13 @@ impl Service {
 
         let after = &change.after.weights;
         for (name, weight) in after.iter() {
+            // A change that only sets the share of this group scales the other groups in
+            // proportion. Any other result means that the change has also decided about the other
+            // groups.
             let share = BasisPoints::new(weight).ok();
-            let step = share.and_then(|share| before.weights.with_share(name, share));
+            let scaled = share.and_then(|share| before.weights.with_share(name, share));
             if before.weights.get(name) > 0
-                && step.as_ref() != Some(after)
+                && scaled.as_ref() != Some(after)
                 && let Some(group) = self.groups.get_mut(name)
             {
                 group.were_others_changed = true;

@@ -57,15 +57,15 @@ pub struct AddressConflict {
 /// had no proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnprovenClaim {
-    /// The earlier instance, with its service. It is SUSPECT, or has no proof either.
+    /// The earlier instance, with its service. This instance is SUSPECT, or has no proof either.
     pub earlier: (ServiceName, Arc<Instance>),
     /// The later instance, with its service. It is not SUSPECT.
     pub later: (ServiceName, Arc<Instance>),
 }
 
 impl AddressConflict {
-    /// The instance that has the address, with its service. A later one has it only if it may take
-    /// it.
+    /// The instance that has the address, with its service. A later instance has the address only
+    /// if it may take it from the earlier holder.
     pub fn holder(&self) -> Option<&(ServiceName, Arc<Instance>)> {
         self.instances.iter().reduce(|holder, later| {
             if takes_address((&later.0, &later.1), (&holder.0, &holder.1)) {
@@ -152,26 +152,27 @@ impl Registry {
 
     /// The conflict at one address, if it involves an instance of `service`.
     fn conflict_at(&self, service: &ServiceName, address: &Address) -> Option<AddressConflict> {
-        let is_called = |name: &ServiceName, instance: &Instance| {
+        let gets_calls = |name: &ServiceName, instance: &Instance| {
             let is_leaving = self
                 .service(name)
                 .is_none_or(|service| service.is_leaving(instance));
             instance.suspect_since().is_none() && !is_leaving
         };
-        let called: Vec<_> = self
+        let serving: Vec<_> = self
             .registered_at(address, Revision(0), Revision(u64::MAX))
-            .filter(|(name, instance)| is_called(name, instance))
+            .filter(|(name, instance)| gets_calls(name, instance))
             .collect();
 
-        // A service may register the address of another one. That concerns the callers of the other
-        // one only if the registration can take the address.
-        let ours: Vec<_> = called
+        // A service may register the address of another service. That concerns the callers of
+        // `service` only if the foreign registration can take the address from one of its
+        // instances.
+        let ours: Vec<_> = serving
             .iter()
             .copied()
             .filter(|(name, _)| *name == service)
             .collect();
         let mut instances = Vec::new();
-        for (name, instance) in called {
+        for (name, instance) in serving {
             if name == service || ours.iter().any(|our| takes_address((name, instance), *our)) {
                 instances.push((name.clone(), Arc::clone(instance)));
             }
@@ -198,10 +199,13 @@ impl Registry {
             service.is_some_and(|service| !service.is_leaving(instance))
         };
         let is_claim = |earlier: Registered<'_>, later: Registered<'_>| {
-            let has_proof = earlier.1.may_take_address() || earlier.1.tls_identity().is_some();
-            (earlier.1.suspect_since().is_some() || !has_proof)
-                && later.1.suspect_since().is_none()
-                && !later.1.has_process_of(earlier.1)
+            let (_, earlier_instance) = earlier;
+            let (_, later_instance) = later;
+            let has_proof =
+                earlier_instance.may_take_address() || earlier_instance.tls_identity().is_some();
+            (earlier_instance.suspect_since().is_some() || !has_proof)
+                && later_instance.suspect_since().is_none()
+                && !later_instance.has_process_of(earlier_instance)
                 && !takes_address(later, earlier)
                 && stays(earlier)
                 && stays(later)
@@ -248,7 +252,9 @@ impl Registry {
         let mut claims = self.addresses().0.iter().peekable();
         let mut found = Vec::new();
         while let Some(claim) = claims.next() {
-            // Most addresses have one registration.
+            // The claims are ordered by address, from old to new. Only a claim that is followed by
+            // another one for the same address can have lost it, which rules out most claims
+            // cheaply.
             let next = claims.peek().filter(|next| next.address == claim.address);
             if next.is_some()
                 && let Some((service, instance)) = self.claimant(claim)
@@ -295,6 +301,7 @@ impl Registry {
         (keys(suspect), keys(trusted))
     }
 
+    /// The instance that made a claim, with its service.
     fn claimant(&self, claim: &Claim) -> Option<(&ServiceName, &Arc<Instance>)> {
         let (service, instance) = claim.holder.as_ref()?;
         let service = self.service(service)?;

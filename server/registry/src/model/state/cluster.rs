@@ -22,8 +22,9 @@ impl Registry {
         &self.cluster.revoked
     }
 
-    /// Refuses a change by a revoked identity. The connections of such a client end only when a
-    /// replica has applied the revocation. A replica that starts or was paused applies it late.
+    /// Refuses a change by a revoked identity. To close the client's connections is not enough:
+    /// they end only when their replica has applied the revocation, and a replica that starts or
+    /// was paused applies it late.
     ///
     /// # Errors
     /// The identity is revoked.

@@ -12,10 +12,10 @@ use crate::model::rollout::Rollout;
 /// All live rollouts, and the newest ended ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rollouts {
-    /// See [`Rollout::is_open`].
+    /// The rollouts for which the leader has work to do, by id. See [`Rollout::is_open`].
     open: OrdMap<Revision, Arc<Rollout>>,
     closed: OrdMap<Revision, Arc<Rollout>>,
-    /// The ids, oldest first.
+    /// The ids of the rollouts of each service, oldest first.
     by_service: OrdMap<ServiceName, Vec<Revision>>,
 }
 
@@ -30,7 +30,7 @@ impl Rollouts {
         self.open.values().rev()
     }
 
-    /// The other rollouts, newest first.
+    /// The rollouts for which the leader has no more work to do, newest first.
     pub fn closed(&self) -> impl Iterator<Item = &Arc<Rollout>> {
         self.closed.values().rev()
     }
@@ -104,13 +104,13 @@ impl Rollouts {
             }
         }
 
-        let (from, to) = if rollout.is_open() {
+        let (other_map, target_map) = if rollout.is_open() {
             (&mut self.closed, &mut self.open)
         } else {
             (&mut self.open, &mut self.closed)
         };
-        from.remove(&id);
-        to.insert(id, rollout);
+        other_map.remove(&id);
+        target_map.insert(id, rollout);
     }
 
     fn remove_closed(&mut self, id: Revision) {

@@ -50,7 +50,8 @@ impl Registry {
     /// Removes the instances whose address an instance of this region has, and returns them. A call
     /// to such an address would not reach the other region.
     ///
-    /// It knows the instances with a lease of all services, and the Pods of `service`.
+    /// The addresses are compared with the leased instances of all services, and with the Pods of
+    /// `service`. Pods of other services are not in the index of addresses.
     pub fn take_local_addresses(
         &self,
         service: &ServiceName,
@@ -105,7 +106,7 @@ impl Registry {
         Ok(true)
     }
 
-    /// Allows or denies a namespace for an operator.
+    /// Allows or denies a namespace at the request of an operator.
     pub(crate) fn decide_allowed(
         &mut self,
         service: &ServiceName,

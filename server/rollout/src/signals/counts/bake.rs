@@ -8,8 +8,8 @@ use crate::signals::count::Totals;
 use crate::statistics::sequential_test::Tolerance;
 use crate::statistics::tally::Breakdown;
 
-/// The proof allows the canary half of the control's rate in addition, within these bounds. A
-/// smaller margin would take too many calls to prove.
+/// The proof allows the canary the control's rate plus a margin. The margin is half of the
+/// control's rate, within these bounds. A smaller margin would take too many calls to prove.
 const MARGIN_MIN: f64 = 0.005;
 const MARGIN_MAX: f64 = 0.02;
 
@@ -51,7 +51,8 @@ impl Bake {
         self.allowed += (baseline + margin) * canary.all.calls * weight;
     }
 
-    /// The proof is complete when an upper confidence bound of the failures is allowed.
+    /// The answer while the proof is not complete. It is complete when an upper confidence bound of
+    /// the canary's failure rate is within the allowed rate.
     pub(super) fn missing_proof(&self, context: &Context<'_>, step: &Totals) -> Option<Assessment> {
         let all = self.failures.all;
         let rest = self.failures.without_outlier();
@@ -64,13 +65,16 @@ impl Bake {
 
         let name = context.name();
         let control = context.canary.control_names();
-        // Without any call, `allowed` is only its upper bound.
+        // Without any call, `allowed` is 0.5, which says nothing. The smallest margin is assumed
+        // then.
         let margin = if all.calls > 0.0 { allowed } else { MARGIN_MIN };
         let calls = step.canary.all.calls;
+        // By the rule of three, this many calls are needed even if none of them fails.
         let needed = 3.0 / margin.max(MARGIN_MIN);
-        let [own, other] =
+        let [canary_rate, control_rate] =
             [step.canary.all, step.control].map(|side| percent(side.mean().unwrap_or(0.0)));
-        let failed = format!("{name} failed {own} of its calls, and {control} {other}");
+        let failed =
+            format!("{name} failed {canary_rate} of its calls, and {control} {control_rate}");
 
         let (classification, message) = if rest.mean() > Some(allowed) {
             let message = format!("{failed}. The bake allows {}", percent(allowed));

@@ -9,7 +9,8 @@ use crate::statistics::outliers::Compared;
 use crate::statistics::tally::Tally;
 
 impl Counts {
-    /// The one of several methods that has most of the faults beyond the threshold.
+    /// The method that has most of the faults beyond the threshold, although it has less than half
+    /// of the calls.
     pub(super) fn main_method(&self) -> Option<&str> {
         let State { all, methods, .. } = &self.state;
         let mut named = methods.iter().filter(|(name, _)| *name != method::OTHER);
@@ -40,7 +41,7 @@ impl Counts {
         let name = context.name();
         let control = context.canary.control_names();
         let Tally { total, calls } = totals.canary.all;
-        let [own, threshold] = [metrics[0].canary(), metrics[0].threshold()].map(percent);
+        let [rate, threshold] = [metrics[0].canary(), metrics[0].threshold()].map(percent);
         let other = match metrics[0].control {
             None => "no call".to_owned(),
             Some(0.0) => "none".to_owned(),
@@ -61,7 +62,7 @@ impl Counts {
                     None => "has no success".to_owned(),
                 };
                 format!(
-                    "`{method}` of {name} {verb} for {own} of its calls ({total:.0} of {calls:.0}), \
+                    "`{method}` of {name} {verb} for {rate} of its calls ({total:.0} of {calls:.0}), \
                      and {control} for {other}. The threshold is {threshold}"
                 )
             }
@@ -71,7 +72,7 @@ impl Counts {
                     Fault::NoSuccess => ("had no success in", format!("in {other}")),
                 };
                 format!(
-                    "{name} {verb} {total:.0} of {calls:.0} calls{when} ({own}), and {control} \
+                    "{name} {verb} {total:.0} of {calls:.0} calls{when} ({rate}), and {control} \
                      {other}. The threshold is {threshold}{}",
                     self.most_frequent()
                 )
@@ -125,7 +126,8 @@ impl Counts {
         );
 
         let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.calls;
-        // The first failures of the other instances may have been left out as cold starts.
+        // A drain is advised only if the other instances have had enough calls and look healthy.
+        // Their first failures may have been left out as cold starts, so two are added.
         if others.calls >= 30.0 && !clearly_exceeds(others.total + 2.0, tolerated) {
             let service = &context.canary.service;
             message += &format!(". To go on without it: trimtab instance drain {service} {id}");

@@ -10,12 +10,13 @@ use crate::statistics::tally::Tally;
 /// A step is quiet if the canary cannot expect so many calls in its time, and has not had them yet.
 const QUIET_CALLS: f64 = 2_000.0;
 
-/// The canary needs so many calls. A release that fails 30% fails none of them once in 40,000
-/// times.
+/// The calls that the canary needs. A release that fails 30% of its calls passes that many without
+/// a failure only once in 40,000 times.
 const CALLS_MIN: f64 = 30.0;
 
-/// The bake waits while the canary is this far above the control, and an equal release would be so
-/// less often than [`CHANCE`]. That is no proof, but a wait costs only time.
+/// The bake waits while the canary's rate is more than this above the control's, and an equal
+/// release would look so bad with a probability below [`CHANCE`]. That is no proof, but a wait
+/// costs only time.
 const MARGIN: f64 = 0.005;
 const CHANCE: f64 = 0.2;
 
@@ -70,8 +71,9 @@ pub(super) fn reason_to_wait(
 pub(in crate::signals) fn too_few_calls(context: &Context<'_>, calls: f64) -> Option<Assessment> {
     let name = context.name();
 
-    // A release that fails each call looks like a cold one at first. So this also stops a plan
-    // that continues without data.
+    // A release that fails each call looks like a cold one at first, so the bake needs calls after
+    // the last such failure. The answer is `Inconclusive` and not `TooFewCalls`, so that it also
+    // stops a plan that continues without data.
     let later_calls = context.calls_after_cold_failure;
     if context.cold_failures > 0 && (later_calls as f64) < CALLS_MIN {
         let message = format!(
@@ -85,7 +87,7 @@ pub(in crate::signals) fn too_few_calls(context: &Context<'_>, calls: f64) -> Op
     (calls < CALLS_MIN).then(|| Assessment::new(Classification::TooFewCalls, message))
 }
 
-/// Says how much these calls show.
+/// Says how high the true failure rate may be, given these calls.
 pub(super) fn describe_bound(failures: Tally) -> String {
     let percent = 100.0 * failures.upper_bound().min(1.0);
     let decimals = usize::from(percent < 5.0);

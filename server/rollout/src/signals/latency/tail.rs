@@ -16,11 +16,12 @@ use crate::step::LONG_WINDOW;
 pub(super) struct Tails {
     /// Intervals are joined until both releases have had a call.
     pending: Sides<Load>,
-    /// Each has the time of its end, oldest first.
+    /// The calls of the last minutes, oldest first, each with the interval in which it ended.
     window: VecDeque<(u32, Sides<Load>)>,
 }
 
-/// One percentile of both releases. The canary's may be a lower one.
+/// One percentile of both releases. The canary's rank is lower if some of its slowest calls are
+/// left out.
 struct Percentile<'a> {
     tails: &'a Tails,
     now: u32,
@@ -45,9 +46,10 @@ impl Tails {
     /// Compares p95 and p99. `means` are for the same mix of methods, and without the worst set of
     /// sticky users.
     ///
-    /// Histograms know neither methods nor users. But the canary's plain mean shows how much time
-    /// a different mix or one user has added. At most so many calls can be beyond the threshold
-    /// because of that time, and they are left out.
+    /// Histograms know neither methods nor users, so a different mix of methods or one user can
+    /// raise a percentile. The canary's plain mean, compared with `means`, shows how much time they
+    /// have added. That time can push only a limited fraction of the calls beyond the threshold,
+    /// and this fraction is left out.
     pub(super) fn compare(
         &self,
         context: &Context<'_>,
@@ -75,9 +77,9 @@ impl Tails {
                     )
                 };
 
-                let all = compare(0.0)?;
-                if !all.metric.is_beyond {
-                    return Some(all);
+                let whole = compare(0.0)?;
+                if !whole.metric.is_beyond {
+                    return Some(whole);
                 }
 
                 let plain = Sides::from_fn(|side| {
@@ -87,15 +89,15 @@ impl Tails {
                 let plain = plain.both()?;
                 let means = means()?;
                 let added = plain.canary - plain.control * means.canary / means.control;
-                let mut rest =
-                    compare((added / (all.metric.threshold() - plain.control)).max(0.0))?;
+                let left_out = (added / (whole.metric.threshold() - plain.control)).max(0.0);
+                let mut rest = compare(left_out)?;
                 if !rest.metric.is_beyond {
                     rest.remark = Some("the mix of methods or one user explains that".to_owned());
                 }
 
                 // An operator compares the verdict with a dashboard, so it shows the true
                 // percentile.
-                rest.metric = all.metric;
+                rest.metric = whole.metric;
                 Some(rest)
             })
     }

@@ -54,7 +54,8 @@ impl Cookieless {
             ..Host::default()
         });
         if fetch.scope == Scope::All && fetch.sent.is_some() {
-            // This list replaces that of the client which has just asked for a delta.
+            // This full fetch probably comes from the client that has just got a wrong delta. That
+            // request is removed, because otherwise it would count as a client with an old list.
             let delta = host
                 .requests
                 .iter()
@@ -76,7 +77,8 @@ impl Cookieless {
         });
         self.requests += 1;
 
-        // An update reads all requests of the host, so it is otherwise left to `expire`.
+        // Only a host's first request updates its ack at once. An update reads all requests of the
+        // host, so later ones wait for `expire`.
         if host.requests.len() == 1 {
             host.update(now);
         }
@@ -146,7 +148,8 @@ impl Host {
             .iter()
             .filter(|request| !request.awaits_full_fetch(now));
 
-        // A client that has got no list uses one of unknown age.
+        // A client that has got no list uses one of unknown age, so its request counts as revision
+        // 0 and confirms nothing.
         let revisions = settled
             .clone()
             .map(|request| request.fetch.sent.map_or(0, |sent| sent.revision));

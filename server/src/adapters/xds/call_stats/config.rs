@@ -32,22 +32,26 @@ const STATUS: &str = "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%DYNAMIC_METADATA(trimtab
 /// The host name of an endpoint is its group.
 const TARGET: &str = "%UPSTREAM_HOST_NAME%|%UPSTREAM_CLUSTER_RAW%";
 
-/// "0" if the instance has the whole request, otherwise empty. A slow upload is no hang.
+/// This is "0" if the instance has the whole request, and otherwise empty. Only calls with "0" can
+/// count as hanging, because the others may be slow uploads.
 const IS_SENT: &str = "%COMMON_DURATION(US_TX_END:US_TX_END:ms)%";
 
-/// A full logger drops new series. Callers choose paths, so methods have a logger of their own.
+/// Maximum number of series of one logger. A full logger drops new series. Callers choose the paths
+/// and could fill a logger, so the series by method have a logger of their own.
 const SERIES_MAX: u32 = 50_000;
 
-/// A point of a histogram has a kilobyte, and a replica accepts exports of 4 MiB.
+/// Maximum number of points in one export. A point of a histogram takes a kilobyte, and a replica
+/// accepts exports of up to 4 MiB.
 const POINTS_PER_EXPORT_MAX: u32 = 2_500;
 
 /// An export has no node, so this header of its request names the release that Envoy belongs to.
 pub(in crate::adapters::xds) const PART_OF_HEADER: &str = "trimtab-part-of";
 
-/// The value of that header for a gateway, whose calls belong to many releases.
+/// The value of [`PART_OF_HEADER`] for a gateway, whose calls belong to many releases.
 pub const GATEWAY: &str = "*";
 
-/// A gateway reports the Pod behind one of so many successful calls, and behind each other call.
+/// A gateway reports the calling Pod for one in this many successful calls, and for every call that
+/// does not succeed.
 pub(super) const ORIGIN_SAMPLE: u64 = 10;
 
 /// An extension of Envoy. `kind` is its type, without `envoy.extensions.`.
@@ -126,7 +130,7 @@ pub(in crate::adapters::xds) fn filter(edge: &EdgeConfig) -> Value {
     filter
 }
 
-/// The access loggers of a connection manager. It must flush them each second.
+/// The access loggers of a connection manager. The manager must flush them each second.
 pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let [ended, open] = ["DownstreamEnd", "DownstreamPeriodic"]
         .map(|kind| json!({ "log_type_filter": { "types": [kind] } }));
@@ -197,11 +201,12 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     }
 
     for millis in WAITS_SECONDS.map(|seconds| seconds * 1_000) {
-        // One flush of each call is in this second. Envoy's timers can be a little early.
-        let [from, to] = [("GE", millis - 100), ("LE", millis + 899)]
+        // Open calls are flushed once per second, so a window of one second counts each call once.
+        // The window starts 100 ms before the wait, because Envoy's timers can be a little early.
+        let [window_start, window_end] = [("GE", millis - 100), ("LE", millis + 899)]
             .map(|(op, ms)| compare("duration_filter", op, ms));
         loggers.push(logger(
-            &[&open, &unanswered, &from, &to],
+            &[&open, &unanswered, &window_start, &window_end],
             by_wait("waiting", &millis.to_string()),
         ));
     }

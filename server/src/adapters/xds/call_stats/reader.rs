@@ -19,12 +19,24 @@ use crate::adapters::xds::report::{Report, Target};
 use crate::callers::reports::hang_limits::HangLimits;
 use crate::callers::views::encoded_view::Published;
 
-/// The tag of a series. [`super::config`] describes it.
+/// Envoy's response flags for a call that reached no instance.
+const NOT_REACHED: &[&str] = &["UF", "UH", "UO", "NC"];
+
+/// Envoy's response flags for a call that the instance ended early.
+const UPSTREAM_ENDED: &[&str] = &["UC", "UR", "UPE"];
+
+/// Envoy's response flags for a call that its caller ended early, or that was idle for too long.
+const DOWNSTREAM_ENDED: &[&str] = &["DC", "DR", "DPE", "SI"];
+
+/// The number of fields in the tag of a series, which are separated by `|`.
+const TAG_FIELDS: usize = 8;
+
+/// The tag of a series. [`super::config`] describes its format.
 struct Key<'a> {
     method: &'a str,
     set: Option<u8>,
     sub_zone: &'a str,
-    /// Its meaning depends on the metric.
+    /// A value that depends on the metric, such as the wait of a call or the host of its origin.
     extra: &'a str,
     status: Status,
     group: &'a str,
@@ -45,7 +57,8 @@ pub(in crate::adapters::xds) fn read(
         .flat_map(|scope| &scope.metrics);
     let mut report = Report::default();
 
-    // Answers come first, because their latencies decide which calls hang.
+    // The histograms of answered calls are read first, because their latencies decide which of the
+    // waiting calls count as hanging.
     for point in metrics
         .clone()
         .flat_map(|metric| &metric.histogram)
@@ -136,13 +149,15 @@ fn count_calls(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load)
     }
 }
 
+/// Adds the value of one counter or gauge to the part of the report that its metric belongs to.
 fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
     let status = key.status;
     let mut sums = Sums::default();
     match metric {
         "trimtab.open" => return report.add_in_flight(target, value),
         "trimtab.instance_calls" if status != Status::NO_INSTANCE => {
-            return report.add_to_instance(target, key.sub_zone, load(status, value, false));
+            let is_ambiguous = false;
+            return report.add_to_instance(target, key.sub_zone, load(status, value, is_ambiguous));
         }
         "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
             return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
@@ -152,7 +167,8 @@ fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, valu
         }
         "trimtab.samples" => return report.add_samples(target, key.sampled(), value),
         "trimtab.cancelled" | "trimtab.waiting" => {
-            report.add_calls(target, key.sub_zone, load(status, value, true));
+            let is_ambiguous = true;
+            report.add_calls(target, key.sub_zone, load(status, value, is_ambiguous));
             sums.calls = value;
         }
         "trimtab.method_calls" => sums.calls = value,
@@ -189,12 +205,12 @@ fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targe
     *sum = sum.merge(calls);
 }
 
-/// The load of calls with one status. Their failures are ambiguous if they `may_be_usual`: some
-/// callers always exceed a rate limit, or give up a long poll.
-fn load(status: Status, calls: u64, may_be_usual: bool) -> Load {
+/// The load of calls with one status. `is_ambiguous` marks failures that can also occur with a
+/// healthy instance: some callers always exceed a rate limit, or give up a long poll.
+fn load(status: Status, calls: u64, is_ambiguous: bool) -> Load {
     let load = Load::from_status(status, calls);
     Load {
-        ambiguous_errors: if may_be_usual { load.errors } else { 0 },
+        ambiguous_errors: if is_ambiguous { load.errors } else { 0 },
         last_call_age: Some(Duration::ZERO),
         ..load
     }
@@ -223,7 +239,7 @@ impl Key<'_> {
     /// Parses the first tag that has this format. The user's configuration can add other tags.
     fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
         tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
-            let mut fields = tag.string_value.splitn(8, '|');
+            let mut fields = tag.string_value.splitn(TAG_FIELDS, '|');
             let (method, set) = fields.next()?.split_once('#').unwrap_or_default();
             Some(Key {
                 method,
@@ -271,7 +287,9 @@ impl Key<'_> {
     }
 }
 
-/// `flags` are Envoy's response flags, separated by commas.
+/// The status of a call, from its HTTP code, its gRPC status and Envoy's response flags.
+///
+/// `flags` is a list separated by commas, or `-` if there are none.
 fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
     let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
     let (number, _sent) = grpc_field.rsplit_once('=').unwrap_or_default();
@@ -284,13 +302,13 @@ fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
     let is_unfinished = (200..300).contains(&code) && matches!(grpc, None | Some(2));
 
     match status.outcome() {
-        // Either side can close a WebSocket.
+        // Either side can close a WebSocket, so after the upgrade the flags show no failure.
         _ if code == 101 => status,
-        Outcome::Failure if has(&["UF", "UH", "UO", "NC"]) => Status::NO_INSTANCE,
+        Outcome::Failure if has(NOT_REACHED) => Status::NO_INSTANCE,
         _ if has(&["UT"]) => Status::TIMEOUT,
-        _ if is_unfinished && has(&["UC", "UR", "UPE"]) => Status::BROKEN,
-        Outcome::Failure if has(&["UC", "UR", "UPE"]) => Status::RESET,
-        _ if is_unfinished && has(&["DC", "DR", "DPE", "SI"]) => Status::STREAM_CLOSED,
+        _ if is_unfinished && has(UPSTREAM_ENDED) => Status::BROKEN,
+        Outcome::Failure if has(UPSTREAM_ENDED) => Status::RESET,
+        _ if is_unfinished && has(DOWNSTREAM_ENDED) => Status::STREAM_CLOSED,
         // Any visitor can send a gRPC request to a web page. That is no failure of the instance.
         _ if code == 200 && grpc_field == "2=" => Status::CLIENT_ERROR,
         _ => status,

@@ -22,7 +22,7 @@ use crate::adapters::xds::program::{EJECTED_PERCENT_MAX, Feature, Program};
 /// How often clients end ejections. gRPC clients also count the failures of this time.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest ejection, unless the first one is longer. The client crate has the same.
+/// The longest ejection, unless the first one is longer. The client crate has the same limit.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
 /// The first and the longest ejection after 5 failed connections, if the policy ejects nothing.
@@ -40,8 +40,8 @@ const POLICIES: &str = "type.googleapis.com/envoy.extensions.load_balancing_poli
 
 /// What a cluster depends on, besides its name and its client.
 ///
-/// It must change seldom, and never by a shift. Envoy replaces a cluster that changes, and reports
-/// nothing more about the calls that are in flight in the old one.
+/// The policy must seldom change, and never because weights shift. Envoy replaces a cluster that
+/// changes, and reports nothing more about the calls that are in flight in the old one.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct ClusterPolicy {
     balancing: Balancing,
@@ -58,7 +58,9 @@ impl ClusterPolicy {
         }
     }
 
-    /// The number of fallback endpoints with which a client ejects at most half of the own ones.
+    /// The maximum number of fallback endpoints of a cluster. Some clients apply the percentage of
+    /// ejection to all endpoints, so with more fallbacks they could eject more than
+    /// [`EJECTED_PERCENT_MAX`] of the cluster's own instances.
     pub fn fallbacks_max(self, instances: usize) -> usize {
         self.outliers.map_or(usize::MAX, |outliers| {
             instances * EJECTED_PERCENT_MAX as usize / percent(outliers) as usize - instances
@@ -133,7 +135,7 @@ impl ClusterPolicy {
                 enforcing_failure_percentage: Some(100),
                 failure_percentage_threshold: Some(FAILED_PERCENT),
                 failure_percentage_request_volume: failures,
-                // The only instance that takes calls stays.
+                // If only one instance takes calls, it must not be ejected.
                 failure_percentage_minimum_hosts: Some(2),
                 ..common
             }

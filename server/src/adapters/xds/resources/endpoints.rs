@@ -36,12 +36,13 @@ pub struct Member<'a> {
 /// How a client derives the share of an endpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Weighting {
-    /// Envoy uses the weight of the endpoint. gRPC clients use that of the locality, and divide its
-    /// calls evenly. So endpoints of equal weight form a locality, unless they have an id.
+    /// Envoy uses the weight of the endpoint. gRPC clients use the weight of the locality, and
+    /// divide its calls evenly. So endpoints of equal weight form a locality, unless they have an
+    /// id.
     Either,
-    /// The ring hash of gRPC multiplies both weights. Newer versions first divide that of the
-    /// endpoint by the sum in its locality. The two agree if a group is one locality, or if each
-    /// locality has one endpoint of weight 1.
+    /// The ring hash of gRPC multiplies both weights. Newer versions first divide the weight of the
+    /// endpoint by the sum in its locality. Old and new versions agree if a group is one locality,
+    /// or if each locality has one endpoint of weight 1.
     Product,
 }
 
@@ -49,7 +50,8 @@ pub enum Weighting {
 /// to any of them. `tiers` has the group's own endpoints first. An address is used in the first
 /// tier that has it.
 pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>], weighting: Weighting) -> Resource {
-    // gRPC rejects duplicate addresses and gaps between priorities.
+    // gRPC rejects duplicate addresses and gaps between priorities. So each address is used once,
+    // and a tier that is left empty gets no priority.
     let mut known = BTreeSet::new();
     let mut endpoints = Vec::new();
     let mut priority = 0;

@@ -19,8 +19,10 @@ use crate::adapters::xds::names::{DOMAIN, EDGE_ROUTE, Type};
 use crate::adapters::xds::routing::{Routing, Split};
 use crate::convert;
 
-/// Envoy appends `1` to the value of this header of each request. A service can register the
-/// address of the Envoy itself. Then a request would go round until the Envoy has no memory left.
+/// The header that counts the Envoys which a request has passed: each appends `1` to its value.
+///
+/// A service can register the address of the Envoy itself. Without this count, a request would then
+/// loop until the Envoy has no memory left.
 const HOP_HEADER: &str = "x-trimtab-hop";
 
 /// A request that has passed this number of Envoys gets the status 508 Loop Detected. Proxies
@@ -70,7 +72,7 @@ pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
 fn only_service(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
     let mut service = public_host(host, edge);
     service.domains.push("*".to_owned());
-    // The host itself can be a `GROUP.SERVICE`.
+    // The host itself can be a `GROUP.SERVICE`, so only its last label names the service.
     let name = host.service.rsplit('.').next().unwrap_or(host.service);
 
     let reason = if edge.has_group_names {
@@ -103,7 +105,8 @@ fn service_host(host: Host<'_>) -> VirtualHost {
         routes.push(forward(matchers::condition(rule), split));
     }
 
-    // Higher buckets come first, because grpc-java includes the end of a range.
+    // Higher buckets come first, because grpc-java includes the end of a range. A bucket at a
+    // boundary then matches two ranges, and the first match must be the higher one.
     for (range, split) in routing.buckets.iter().rev() {
         routes.push(forward(matchers::buckets(range), split));
     }
@@ -134,7 +137,8 @@ fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfi
         .get(host.service)
         .or_else(|| edge.response_timeouts.get("*"));
     for route in &mut virtual_host.routes {
-        // Unlike the timeout of the route, this one ends with the response headers.
+        // The timeout is set per try. Unlike the route's timeout, that ends when the response
+        // headers arrive, so it does not cut off a long body.
         if let Some(action) = &mut route.route
             && let Some(retries) = &mut action.retry_policy
         {
@@ -202,7 +206,8 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         name: name.to_owned(),
         virtual_hosts: hosts,
         request_headers_to_add: vec![hop],
-        // Envoy takes no address for internal, so it removes these before it chooses a route.
+        // Envoy treats no client address as internal, so it removes these headers from each request
+        // before it chooses a route.
         internal_only_headers,
         ignore_port_in_host_matching: true,
         typed_per_filter_config: edge.sticky.iter().map(sticky::script).collect(),
@@ -231,8 +236,8 @@ fn forward(matcher: RouteMatch, split: &Split) -> Route {
     let action = RouteAction {
         weighted_clusters: Some(WeightedCluster {
             clusters: clusters.collect(),
-            // Without it, grpc-go before 1.55 rejects the route, and grpc-js-xds 1.14.0 sends all
-            // calls to the first cluster.
+            // Without the total, grpc-go before 1.55 rejects the route, and grpc-js-xds 1.14.0
+            // sends all calls to the first cluster.
             total_weight: Some(split.iter().map(|(_, weight)| weight).sum()),
         }),
         // Disables Envoy's timeout of 15 seconds.

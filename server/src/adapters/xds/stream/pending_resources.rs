@@ -93,13 +93,16 @@ impl Stream {
             (Some((sent, resource)), _) if sent.is_callable => {
                 Content::Known(sent, resource.clone())
             }
+            // A retained cluster keeps its last endpoints. If the client got them on another
+            // stream, they are not known here, so nothing is sent.
             (_, Some(Some(retained))) => known(Resource::clone(retained)),
             (_, Some(None)) => Content::Unchanged,
             // The client has the cluster from an older route, and drops it after it accepts a newer
             // one.
             _ if is_named && !is_routed => Content::Unchanged,
             (Some((sent, resource)), None) => Content::Known(sent, resource.clone()),
-            // An empty resource. Envoy would wait 15 seconds for a missing one.
+            // An unknown cluster gets an empty resource, because Envoy would wait 15 seconds for a
+            // missing one.
             (None, None) => {
                 let empty = resources::no_endpoints(name);
                 let sent = SentVersion {

@@ -169,14 +169,15 @@ impl Session {
         Response::State(SyncState { active, cluster_id })
     }
 
-    /// Adds a response for each service whose [`KnownService`] has changed. The source must also
-    /// know the services of others. Else a refused Pod could claim one after a loss of data.
+    /// Adds a response for each service whose [`KnownService`] has changed. This includes the
+    /// services of other sources. Otherwise a refused Pod could claim one after a loss of data.
     fn add_known(&mut self, source: &SourceName) {
         let registry = self.parts.cluster.raft.registry();
         let revision = registry.applied().revision();
-        if std::mem::replace(&mut self.known_at, revision) == revision {
+        if self.known_at == revision {
             return;
         }
+        self.known_at = revision;
 
         let mut before = std::mem::take(&mut self.known);
         for service in registry.services() {

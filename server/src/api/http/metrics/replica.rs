@@ -67,8 +67,7 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
 
 fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
     let leads = status.role() == ReplicaRole::Leader;
-    let free = status.disk_free_bytes;
-    let held = status
+    let delayed_removals = status
         .mass_expiries
         .iter()
         .map(|mass_expiry| u64::from(mass_expiry.delayed));
@@ -109,7 +108,7 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         (
             "delayed_removals",
             "Removals delayed by mass-expiry protection",
-            held.sum(),
+            delayed_removals.sum(),
         ),
         (
             "keepalive_streams",
@@ -140,15 +139,15 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         registry.register(name, help, gauge(value));
     }
 
-    if let Some(free) = free {
+    if let Some(free) = status.disk_free_bytes {
         let help = "Free space on the disk with the data";
         registry.register("disk_free_bytes", help, gauge(free));
     }
 
     if let Some(certificates) = &status.certificates {
         let ends = Family::<Label, Gauge>::default();
-        for (of, at) in [("replica", certificates.ends), ("ca", certificates.ca_ends)] {
-            ends.get_or_create(&[("of", of)]).set(signed(at));
+        for (owner, at) in [("replica", certificates.ends), ("ca", certificates.ca_ends)] {
+            ends.get_or_create(&[("of", owner)]).set(signed(at));
         }
         let help = "When the certificate of the replica and its CA end, in seconds since 1970";
         registry.register("certificate_ends_seconds", help, ends);

@@ -1,8 +1,9 @@
 //! Metrics by service and group.
 //!
-//! Counters have the calls that were reported to this replica, so queries add them up. Gauges are
-//! those of the whole cluster at the last status, so queries take their maximum.
+//! Counters have the calls that were reported to this replica, so queries add them up. Gauges
+//! describe the whole cluster at the last status, so queries take their maximum.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::Arc;
@@ -23,10 +24,38 @@ use crate::monitor::overview::RegistryStatus;
 /// Maximum number of services with metrics, because each adds up to 75 series.
 const SERVICES_MAX: usize = 1_000;
 
+/// Number of latency buckets of a report that are merged into one bucket of the histogram. Each
+/// bucket of the histogram is a series, so all of them would be too many.
+const BUCKETS_MERGED: usize = 4;
+
+/// The index in `BOUNDS_US` of the histogram's first upper bound, which is 150 microseconds.
+const FIRST_BOUND: usize = 2;
+
+/// The group name under which the calls that found no instance are counted.
+const NO_GROUP: &str = "";
+
 type Labels = Vec<(&'static str, String)>;
 
-/// The totals by the names of the service and the group.
-type ByGroup<'a> = HashMap<(&'a str, &'a str), &'a CallTotals>;
+/// The reported calls, by the names of the service and the group.
+struct CallsByGroup<'a>(HashMap<(&'a str, &'a str), &'a CallTotals>);
+
+/// The labels of one group, and the calls to that group.
+struct GroupCalls {
+    labels: Labels,
+    totals: CallTotals,
+}
+
+/// Decides which services keep their metrics if there are more than [`SERVICES_MAX`]. The fields
+/// are compared in order, and the greater value is kept.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct Importance {
+    has_alarms: bool,
+    has_rollout: bool,
+    has_calls: bool,
+    /// Callers count even without recent calls. Otherwise the series of a service that is rarely
+    /// called would disappear between its calls.
+    has_callers: bool,
+}
 
 /// The name of a metric, its help text, and how to read its value.
 type Definition<T, V> = (&'static str, &'static str, fn(&T) -> V);
@@ -112,21 +141,20 @@ impl ServiceMetrics {
         let help = "The weight of the group, from 0 to 1";
         gauges(encoder, "group_intended_share_ratio", help, shares)?;
 
-        let instances = groups(services).flat_map(|(service, group)| {
+        let mut instances = Vec::new();
+        for (service, group) in groups(services) {
             let counts = [
                 ("ready", group.ready),
                 ("starting", group.starting),
                 ("suspect", group.suspect),
                 ("draining", group.draining),
             ];
-            counts.map(|(status, count)| {
-                let status = vec![("status", status.to_owned())];
-                (
-                    [group_labels(service, group), status].concat(),
-                    count.into(),
-                )
-            })
-        });
+            for (status, count) in counts {
+                let mut labels = group_labels(service, group);
+                labels.push(("status", status.to_owned()));
+                instances.push((labels, f64::from(count)));
+            }
+        }
         gauges(encoder, "group_instances", "Instances by status", instances)?;
 
         for (name, help, value) in GAUGES {
@@ -137,8 +165,9 @@ impl ServiceMetrics {
         }
 
         let registry = self.parts.cluster.raft.registry();
-        let changed = services.iter().filter_map(|service| {
-            let stored = registry.service(&ServiceName::parse(&service.service).ok()?)?;
+        let change_times = services.iter().filter_map(|service| {
+            let name = ServiceName::parse(&service.service).ok()?;
+            let stored = registry.service(&name)?;
             let at_ms = stored.history().map(|change| change.at_ms).max()?;
             Some((service_labels(service), at_ms as f64 / 1_000.0))
         });
@@ -147,7 +176,7 @@ impl ServiceMetrics {
             encoder,
             "service_last_change_timestamp_seconds",
             help,
-            changed,
+            change_times,
         )
     }
 
@@ -165,81 +194,29 @@ impl ServiceMetrics {
             &names,
             TablePeriod::Unspecified,
         );
-        let weighted = by_group(&reported.services, |totals| &totals.by_weight);
-        let direct = by_group(&reported.services, |totals| &totals.by_name);
+        let weighted = CallsByGroup::new(&reported.services, |service| &service.by_weight);
+        let direct = CallsByGroup::new(&reported.services, |service| &service.by_name);
 
-        // A counter begins at 0. Otherwise Prometheus would miss its first increase.
-        let totals = |rows: &ByGroup<'_>, service: &DescribeResponse, group: &str| {
-            rows.get(&(&*service.service, group))
-                .map_or_else(CallTotals::default, |&totals| totals.clone())
-        };
-        let with_labels = |rows: &ByGroup<'_>| -> Vec<(Labels, CallTotals)> {
-            groups(services)
-                .map(|(service, group)| {
-                    (
-                        group_labels(service, group),
-                        totals(rows, service, &group.name),
-                    )
-                })
-                .collect()
-        };
-        let weighted_totals = with_labels(&weighted);
-        let direct_totals = with_labels(&direct);
-
-        for (definitions, groups) in [
-            (&COUNTERS[..], &weighted_totals),
-            (&DIRECT_COUNTERS, &direct_totals),
-        ] {
-            for (name, help, value) in definitions {
-                let values = groups
-                    .iter()
-                    .map(|(labels, totals)| (labels.clone(), value(totals)));
-                counters(encoder, name, help, values)?;
-            }
-        }
+        let weighted_calls = weighted.with_labels(services);
+        encode_group_counters(encoder, &COUNTERS, &weighted_calls)?;
+        encode_group_counters(encoder, &DIRECT_COUNTERS, &direct.with_labels(services))?;
 
         let no_instance = services.iter().map(|service| {
-            (
-                service_labels(service),
-                totals(&weighted, service, "").calls,
-            )
+            let calls = weighted.get(&service.service, NO_GROUP).calls;
+            (service_labels(service), calls)
         });
         let help = "Calls that failed because they found no instance";
         counters(encoder, "service_no_instance_calls", help, no_instance)?;
 
-        let name = "group_call_duration_seconds";
-        let help = "Time until the response headers of successful calls, if callers report it";
-        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        for (labels, totals) in &weighted_totals {
-            if !totals.latency_buckets.is_empty() {
-                let buckets = buckets(&totals.latency_buckets);
-                let count = buckets
-                    .iter()
-                    .map(|(_, count)| *count)
-                    .fold(0, u64::wrapping_add);
-                let sum = totals.latency_micros as f64 / 1e6;
-                let mut series = family.encode_family(labels)?;
-                series.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
-            }
-        }
-        Ok(())
+        encode_latencies(encoder, &weighted_calls)
     }
 }
 
 impl Collector for ServiceMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        // The most important services come first, because those beyond the limit get no metrics.
         let mut services: Vec<&DescribeResponse> = self.status.services.iter().collect();
-        // A caller without recent calls keeps the series of its service from coming and going.
-        services.sort_by_key(|service| {
-            let has_calls = service.totals.is_some_and(|totals| totals.calls > 0);
-            let has_rollout = service.rollout.is_some();
-            (
-                service.alarms.is_empty(),
-                !has_rollout,
-                !has_calls,
-                service.callers == 0,
-            )
-        });
+        services.sort_by_key(|service| Reverse(Importance::new(service)));
         services.truncate(SERVICES_MAX);
 
         let omitted = self.status.services.len() - services.len();
@@ -252,8 +229,8 @@ impl Collector for ServiceMetrics {
         )?;
 
         let help = "When the gauges of services and groups were collected, in seconds since 1970";
-        let at = [(Vec::new(), self.status.at_ms as f64 / 1_000.0)];
-        gauges(&mut encoder, "status_timestamp_seconds", help, at)?;
+        let collected_at = [(Vec::new(), self.status.at_ms as f64 / 1_000.0)];
+        gauges(&mut encoder, "status_timestamp_seconds", help, collected_at)?;
 
         encode_alarms_and_rollouts(&mut encoder, &services)?;
         self.encode_state(&mut encoder, &services)?;
@@ -261,17 +238,93 @@ impl Collector for ServiceMetrics {
     }
 }
 
-fn by_group(
-    services: &[ServiceLoadTotals],
-    rows: fn(&ServiceLoadTotals) -> &[LoadTotals],
-) -> ByGroup<'_> {
-    let groups = services.iter().flat_map(|totals| {
-        rows(totals)
+impl Importance {
+    fn new(service: &DescribeResponse) -> Importance {
+        Importance {
+            has_alarms: !service.alarms.is_empty(),
+            has_rollout: service.rollout.is_some(),
+            has_calls: service.totals.is_some_and(|totals| totals.calls > 0),
+            has_callers: service.callers > 0,
+        }
+    }
+}
+
+impl<'a> CallsByGroup<'a> {
+    /// Indexes the rows that `rows` selects from each service.
+    fn new(
+        services: &'a [ServiceLoadTotals],
+        rows: fn(&ServiceLoadTotals) -> &[LoadTotals],
+    ) -> CallsByGroup<'a> {
+        let mut by_group = HashMap::new();
+        for service in services {
+            for row in rows(service) {
+                // The row of an instance or an identity has only a part of its group's calls.
+                let is_whole_group = row.instance_id.is_empty() && row.identity.is_empty();
+                if is_whole_group && let Some(totals) = &row.totals {
+                    by_group.insert((&*service.service, &*row.group), totals);
+                }
+            }
+        }
+        CallsByGroup(by_group)
+    }
+
+    /// The calls to a group. A group without reports gets zeros, because Prometheus misses the
+    /// first increase of a counter that it has not seen at 0.
+    fn get(&self, service: &str, group: &str) -> CallTotals {
+        match self.0.get(&(service, group)) {
+            Some(&totals) => totals.clone(),
+            None => CallTotals::default(),
+        }
+    }
+
+    /// The labels and the calls of each group of `services`.
+    fn with_labels(&self, services: &[&DescribeResponse]) -> Vec<GroupCalls> {
+        groups(services)
+            .map(|(service, group)| GroupCalls {
+                labels: group_labels(service, group),
+                totals: self.get(&service.service, &group.name),
+            })
+            .collect()
+    }
+}
+
+/// Encodes each of the defined counters, with one series for each group.
+fn encode_group_counters(
+    encoder: &mut DescriptorEncoder<'_>,
+    definitions: &[Definition<CallTotals, u64>],
+    calls: &[GroupCalls],
+) -> fmt::Result {
+    for (name, help, value) in definitions {
+        let values = calls
             .iter()
-            .filter(|row| row.instance_id.is_empty() && row.identity.is_empty())
-            .filter_map(|row| Some(((&*totals.service, &*row.group), row.totals.as_ref()?)))
-    });
-    groups.collect()
+            .map(|group| (group.labels.clone(), value(&group.totals)));
+        counters(encoder, name, help, values)?;
+    }
+    Ok(())
+}
+
+/// Encodes a histogram for each group whose callers report latencies.
+fn encode_latencies(encoder: &mut DescriptorEncoder<'_>, calls: &[GroupCalls]) -> fmt::Result {
+    let name = "group_call_duration_seconds";
+    let help = "Time until the response headers of successful calls, if callers report it";
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+
+    for GroupCalls { labels, totals } in calls {
+        if totals.latency_buckets.is_empty() {
+            continue;
+        }
+
+        let buckets = merge_buckets(&totals.latency_buckets);
+        let count = buckets
+            .iter()
+            .map(|(_, count)| *count)
+            .fold(0, u64::wrapping_add);
+        let sum_seconds = totals.latency_micros as f64 / 1e6;
+
+        let mut series = family.encode_family(labels)?;
+        series.encode_histogram::<NoLabelSet>(sum_seconds, count, &buckets, None)?;
+    }
+    Ok(())
 }
 
 fn encode_alarms_and_rollouts(
@@ -318,12 +371,14 @@ fn encode_alarms_and_rollouts(
     gauges(encoder, "rollout_evidence_ratio", help, evidence)
 }
 
+/// Each group of `services`, with the service that it belongs to.
 fn groups<'a>(
     services: &[&'a DescribeResponse],
 ) -> impl Iterator<Item = (&'a DescribeResponse, &'a GroupStatus)> {
-    let groups =
-        |service: &'a DescribeResponse| service.groups.iter().map(move |group| (service, group));
-    services.iter().copied().flat_map(groups)
+    services
+        .iter()
+        .copied()
+        .flat_map(|service| service.groups.iter().map(move |group| (service, group)))
 }
 
 fn service_labels(service: &DescribeResponse) -> Labels {
@@ -337,16 +392,25 @@ fn group_labels(service: &DescribeResponse, group: &GroupStatus) -> Labels {
     ]
 }
 
-/// Keeps each fourth bound of a report. Returns the upper bounds in seconds, and the counts.
-fn buckets(counts: &[u64]) -> Vec<(f64, u64)> {
-    let buckets = (2..BOUNDS_US.len() + 4).step_by(4).map(|last| {
-        let bound = BOUNDS_US
-            .get(last)
-            .map_or(f64::INFINITY, |micros| *micros as f64 / 1e6);
-        let joined = counts.iter().take(last + 1).skip(last.saturating_sub(3));
-        (bound, joined.copied().fold(0, u64::wrapping_add))
-    });
-    buckets.collect()
+/// Merges the latency buckets of a report into the buckets of the histogram. Returns the upper
+/// bound in seconds and the count of each merged bucket.
+fn merge_buckets(counts: &[u64]) -> Vec<(f64, u64)> {
+    // The range goes one step past the last bound. That step gives the bucket without an upper
+    // bound, which takes the remaining counts.
+    let end = BOUNDS_US.len() + BUCKETS_MERGED;
+
+    let mut buckets = Vec::new();
+    let mut first = 0;
+    for last in (FIRST_BOUND..end).step_by(BUCKETS_MERGED) {
+        let upper_bound = match BOUNDS_US.get(last) {
+            Some(&micros) => micros as f64 / 1e6,
+            None => f64::INFINITY,
+        };
+        let merged = counts.iter().take(last + 1).skip(first);
+        buckets.push((upper_bound, merged.copied().fold(0, u64::wrapping_add)));
+        first = last + 1;
+    }
+    buckets
 }
 
 fn gauges(

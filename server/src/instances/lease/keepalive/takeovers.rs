@@ -11,8 +11,8 @@ use trimtab_registry::name::{InstanceId, ServiceName};
 /// How long a takeover is remembered.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
-/// Minimum number of takeovers within [`REMEMBERED_FOR`] to report an id. Several processes use it,
-/// or its process restarts repeatedly.
+/// Minimum number of takeovers within [`REMEMBERED_FOR`] to report an id. Several processes use
+/// such an id, or its process restarts repeatedly.
 const TOO_MANY: usize = 3;
 
 /// Maximum number of takeovers that are remembered.
@@ -26,7 +26,8 @@ impl Takeovers {
     /// Finds takeovers in applied events. A registration that takes over an id ends the old lease
     /// just before its own lease begins. `now_ms` is the wall clock.
     pub(super) fn applied(&mut self, now: Instant, now_ms: u64, events: &[Event]) {
-        // A replica that starts applies old registrations again.
+        // A replica that starts applies old registrations again. They would look like recent
+        // takeovers, so the events before the last old change are skipped.
         let is_old = |event: &Event| match event {
             Event::InstancesChanged(change) => {
                 Duration::from_millis(now_ms.saturating_sub(change.at_ms)) > REMEMBERED_FOR
