@@ -4,7 +4,8 @@
 
 #![allow(
     clippy::expect_used,
-    reason = "its only input is this source tree, and a panic names the place of a mistake"
+    clippy::print_stdout,
+    reason = "it is a tool for contributors, whose only input is this source tree"
 )]
 
 mod json;

@@ -52,17 +52,19 @@ fn alarms(status: &Value) -> impl Iterator<Item = &Value> {
     services.flat_map(|service| service["alarms"].as_array().into_iter().flatten())
 }
 
-/// The commands that these alarms advise.
+/// The different commands that these alarms advise.
 fn commands(status: &Value) -> Vec<&str> {
-    alarms(status)
+    let mut commands: Vec<&str> = alarms(status)
         .filter_map(|alarm| alarm["action"]["command"].as_str())
-        .collect()
+        .collect();
+    commands.dedup();
+    commands
 }
 
 /// The services that have `cause` as their likely cause.
 fn symptoms<'a>(status: &'a Value, cause: &str) -> Vec<&'a str> {
     alarms(status)
-        .filter(|alarm| alarm["likely_cause"] == cause)
+        .filter(|alarm| alarm["kind"] == "calls_fail" && alarm["likely_cause"] == cause)
         .filter_map(|alarm| alarm["service"].as_str())
         .collect()
 }

@@ -15,7 +15,7 @@ fn check_names_what_is_missing_until_it_is_there() {
     for text in [
         "× callers: no caller of catalog",
         "! webhook: none is set",
-        "It would see no calls",
+        "× rollout: it would see no calls",
     ] {
         assert!(alone.stdout.contains(text), "{}", alone.stdout);
     }

@@ -56,11 +56,14 @@ fn damaged_seeds_cause_no_panic() {
 
 #[test]
 fn each_target_has_a_program() {
-    let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz");
+    let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer");
     let manifest = fs::read_to_string(fuzz.join("Cargo.toml")).expect("readable");
     for Target { name, .. } in TARGETS {
         let path = format!("fuzz_targets/{name}.rs");
-        assert!(manifest.contains(&path), "fuzz/Cargo.toml lacks {path}");
+        assert!(
+            manifest.contains(&path),
+            "libfuzzer/Cargo.toml lacks {path}"
+        );
         let program = fs::read_to_string(fuzz.join(&path)).expect("readable");
         assert!(program.contains(&format!("::{name}::TARGET")), "{path}");
     }

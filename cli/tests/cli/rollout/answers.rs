@@ -19,13 +19,10 @@ fn healthy_release_is_shipped_and_can_still_be_aborted() {
     let shipped = releases.expect(0, start);
     let said = ["v2 at 10%", "v2 at 50%", "in effect on 1 of 1 callers"];
     assert_says(&shipped.stderr, &said);
-    let shown = [
-        "catalog: v2 SHIPPED",
-        "[100%]",
-        "failures passes failed calls 0.00%",
-        "p95",
-    ];
+    let shown = ["catalog: v2 SHIPPED", "[100%]", "passes: failures"];
     assert_says(&shipped.stdout, &shown);
+    let all = releases.expect(0, "rollout status catalog --all-signals");
+    assert_says(&all.stdout, &["failures passes failed calls 0.00%", "p95"]);
     assert_says(&shipped.stdout, &["trimtab teardown catalog v1"]);
     assert_eq!(releases.weights("catalog"), only("v2"));
 
@@ -94,7 +91,7 @@ fn slow_release_is_worse_and_the_message_says_how_to_accept_it() {
         "the mean latency of catalog v2 is 820.0 ms",
         "--threshold",
         "latency WORSE mean 820 ms 20 ms 24 ms",
-        "failures passes",
+        "passes: failures",
     ];
     assert_says(&shown, &said);
     assert!(!shown.contains("evidence"), "{shown}");

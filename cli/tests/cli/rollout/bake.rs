@@ -26,7 +26,7 @@ fn bake_with(faults: Faults, code: i32) -> String {
 #[test]
 fn healthy_release_passes() {
     let shown = bake_with(Faults::default(), 0);
-    assert_says(&shown, &["catalog: v2 PASSED", "failures passes"]);
+    assert_says(&shown, &["catalog: v2 PASSED", "passes: failures"]);
 }
 
 #[test]

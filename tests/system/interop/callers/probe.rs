@@ -115,7 +115,8 @@ impl Probe {
         let mut edge = None;
         let client = match kind {
             Kind::Crate => Client::Ours(OnDemand::start(ground.registry, setup)),
-            Kind::Grpcio | Kind::GrpcioWithKeepalive => {
+            Kind::GrpcioWithKeepalive => panic!("only a steady caller has a keepalive"),
+            Kind::Grpcio => {
                 python.args([PYTHON, &target]);
                 start(python, Some(bootstrap(ground, &name, &flags)))
             }
