@@ -55,13 +55,13 @@ fn trouble(service: &DescribeResponse, now_ms: u64) -> Option<Trouble> {
         .map(start_ms)
         .min()?;
 
-    // The releases of a service share their dependencies. So if only one release fails, that
-    // release is a more likely cause than a dependency.
-    let has_own_cause = service.alarms.iter().any(|alarm| {
-        matches!(
-            alarm.kind(),
-            AlarmKind::ReleaseFails | AlarmKind::ServiceDown
-        )
+    // The releases of a service share their dependencies. So if only one of them fails, that
+    // release is a more likely cause than a dependency. But a release with all calls was compared
+    // with calls from before its switch, and a dependency may have failed since.
+    let is_split = service.route().weights.len() > 1;
+    let has_own_cause = service.alarms.iter().any(|alarm| match alarm.kind() {
+        AlarmKind::ReleaseFails => is_split,
+        kind => kind == AlarmKind::ServiceDown,
     });
     Some(Trouble {
         since_ms,
@@ -131,7 +131,7 @@ impl Incidents {
 
         if let Some(cause) = self.causes.get(name) {
             for alarm in &mut service.alarms {
-                if alarm.kind() == AlarmKind::CallsFail {
+                if matches!(alarm.kind(), AlarmKind::CallsFail | AlarmKind::ReleaseFails) {
                     point_to(cause, alarm);
                 }
             }
