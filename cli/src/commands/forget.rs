@@ -64,8 +64,16 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
     };
     let mut forgotten = Vec::new();
     for chunk in services.chunks(SERVICES_PER_REQUEST) {
-        let answer = context.admin.forget(chunk, &options).await;
-        forgotten.extend(answer.map_err(|error| change::error(error, &options))?);
+        match context.admin.forget(chunk, &options).await {
+            Ok(names) => forgotten.extend(names),
+            Err(error) if forgotten.is_empty() || args.dry_run => {
+                return Err(change::error(error, &options));
+            }
+            Err(error) => {
+                let done = format!("these were forgotten before: {}", forgotten.join(", "));
+                return Err(change::error(error, &options).hint(done));
+            }
+        }
     }
 
     let report = Report {
@@ -97,9 +105,10 @@ async fn unused_services(context: &Context, time: Duration) -> Result<Vec<String
 }
 
 fn text(report: &Report) -> String {
+    let verb = if report.dry_run { "would be" } else { "is" };
     report
         .forgotten
         .iter()
-        .map(|service| format!("{service} is forgotten\n"))
+        .map(|service| format!("{service} {verb} forgotten\n"))
         .collect()
 }

@@ -168,6 +168,9 @@ fn sentence(subject: &str, answer: &SourceChange) -> String {
     match (answer.changed, answer.removed) {
         (false, _) => format!("{subject}, as before\n"),
         (true, 0) => format!("{subject}\n"),
+        (true, removed) if answer.dry_run => {
+            format!("{subject}: instances that would be removed: {removed}\n")
+        }
         (true, 1) => format!("{subject}: 1 instance is removed\n"),
         (true, removed) => format!("{subject}: {removed} instances are removed\n"),
     }

@@ -21,8 +21,9 @@ Above that, the service is compared with its baseline from before the release ha
 registry keeps the calls of one hour for that.
 
 It ends as soon as the release is found worse. A release that is only slow first gets some minutes
-to warm up. If the evidence is too little at the end of --for, it waits 1.5 times as long again, and
-at most 15 minutes. A repeated command with the same flags joins the running bake.
+to warm up. If the evidence is too little at the end of --for, it goes on for up to 1.5 times that
+time, but for no more than 15 further minutes. A repeated command with the same flags joins the
+running bake.
 
 Exit codes:
   0   passed

@@ -26,7 +26,10 @@ impl Registry {
             // A service that has changed since the request started may have had instances
             // meanwhile.
             let is_newer = started.is_some_and(|started| service.revision() > started);
-            if instances > 0 || is_newer {
+            if instances == 0 && is_newer {
+                return Err(Rejection::UsedMeanwhile(service.name().clone()));
+            }
+            if instances > 0 {
                 return Err(Rejection::InUse {
                     service: service.name().clone(),
                     instances: instances as u32,

@@ -243,7 +243,7 @@ pub enum Rejection {
         verb: Option<Verb>,
     },
 
-    /// A service to forget has instances, or had some since the request started.
+    /// A service to forget has instances.
     #[error(
         "service {service} has {instances} instances. Only a service without instances can be forgotten"
     )]
@@ -253,6 +253,12 @@ pub enum Rejection {
         /// The number of instances that the service has.
         instances: u32,
     },
+
+    /// A service to forget has no instance now, but has changed since the request started.
+    #[error(
+        "service {0} was in use after this request started. Repeat it if you still want to forget the service"
+    )]
+    UsedMeanwhile(ServiceName),
 
     /// The service belongs to other namespaces, or existed before.
     #[error(
@@ -385,6 +391,7 @@ impl Rejection {
             | Self::NoWayBack { .. }
             | Self::GroupGone { .. }
             | Self::InUse { .. }
+            | Self::UsedMeanwhile(_)
             | Self::NamespaceNotAllowed { .. }
             | Self::IdTaken { .. }
             | Self::OwnIdentity(_)
