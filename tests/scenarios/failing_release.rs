@@ -245,7 +245,7 @@ async fn identity_that_reports_most_failed_calls_is_named() {
     .await;
     let reporter = "spiffe://trimtab/reader reported 600 of the 620 failed calls";
     assert!(
-        status.alarms[0].message.ends_with(reporter),
+        status.alarms[0].details[0] == reporter,
         "{:?}",
         status.alarms
     );

@@ -91,6 +91,13 @@ async fn large_view_reaches_a_caller() {
     let cluster = registry(1).await;
     let link = slow_link(&cluster.endpoints());
     let client = Client::new(&link.address()).expect("valid");
-    let balancer = client.service("catalog").connect().await;
-    balancer.expect("the first view");
+
+    // `connect` gives up before the transfer ends, and the transfer goes on.
+    let balancer = client.service("catalog").connect_lazy().expect("valid");
+    eventually(
+        "the first view",
+        async || balancer.revision(),
+        |revision| *revision > 0,
+    )
+    .await;
 }

@@ -107,7 +107,7 @@ async fn invalid_instance_is_refused_and_the_others_are_written() {
     let refused = stream.sync("catalog", &pods).await.expect("sent").refused;
     let ids: Vec<&str> = refused.iter().map(|one| &*one.instance_id).collect();
     assert_eq!(ids, ["b", "c"]);
-    let hint = "trimtab source allow catalog a/test";
+    let hint = "`trimtab source allow catalog a/test`";
     assert!(refused[1].reason.ends_with(hint), "{refused:?}");
     assert_eq!(instances(&cluster, "catalog").await, ["a", "d"]);
     let result = stream.sync("v1.catalog", &pods).await.expect("sent");

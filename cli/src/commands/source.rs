@@ -61,7 +61,7 @@ struct DenyArgs {
     #[command(flatten)]
     args: NamespaceArgs,
 
-    /// Deny it even if the service then has no ready instance, or its calls go through this link now
+    /// Deny it even if the service then has no ready instance, or its calls go to this link
     #[arg(long)]
     force: bool,
 }

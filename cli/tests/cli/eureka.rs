@@ -1,4 +1,5 @@
-//! Eureka's API by single requests. `tests/system/acceptance/spring` tests it with real applications.
+//! Eureka's API by single requests. `tests/system/acceptance/spring` tests it with real
+//! applications.
 
 mod client;
 mod other_clients;

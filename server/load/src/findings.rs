@@ -22,8 +22,13 @@ use self::calls::{Calls, Scope};
 use self::excess::Excess;
 use crate::last_minutes::{LongWindows, Window};
 use crate::load::LOAD_WINDOW;
-use crate::rate::{FAILED_MIN, FAULTS_ALARM, Fault};
+use crate::rate::{FAILED_MIN, Fault};
 use crate::service_load::ServiceLoad;
+use crate::threshold::Threshold;
+
+/// The rise of the failures with which they have begun at a switch. The ratio is lower than that of
+/// an alarm, because gRPC clients also report usual errors such as NOT_FOUND.
+const RISE_AT_SWITCH: Threshold = Threshold::new(1.5, 0.03);
 
 /// What is known about the calls of one service.
 #[derive(Clone, Copy, Debug)]
@@ -131,15 +136,21 @@ impl Evidence<'_> {
             return false;
         };
 
-        let mut rates = self
-            .excesses(scope, &Subject::Service)
-            .map(|(_, excess)| excess.rate);
-        rates
-            .find(|rate| rate.faults >= FAILED_MIN)
-            .is_some_and(|now| {
-                now.part() > FAULTS_ALARM.above(around.before.part())
-                    && !now.is_clearly_above(around.after)
-            })
+        // The shortest window with enough failures says best how the service fails now.
+        let long = self
+            .long
+            .all
+            .iter()
+            .map(|window| self.long_calls(scope, window));
+        let now = iter::once(self.recent_calls(scope))
+            .chain(long)
+            .map(|calls| calls.requests().all)
+            .find(|rate| rate.faults >= FAILED_MIN);
+
+        now.is_some_and(|now| {
+            now.part() > RISE_AT_SWITCH.above(around.before.part())
+                && !now.is_clearly_above(around.after)
+        })
     }
 
     /// The findings for a change of the weights, in which the `gaining` releases are compared only

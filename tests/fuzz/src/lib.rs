@@ -1,7 +1,7 @@
 //! What the fuzzer runs: each parser of untrusted bytes, with valid inputs to start from.
 //!
-//! `libfuzzer/` has the programs for `cargo fuzz`, and README.md says how to run them. The targets are
-//! in this workspace so that every build compiles them, and a test runs them without a fuzzer.
+//! `libfuzzer/` has the programs for `cargo fuzz`, and README.md says how to run them. The targets
+//! are in this workspace so that every build compiles them, and a test runs them without a fuzzer.
 
 #![allow(
     clippy::expect_used,

@@ -70,7 +70,8 @@ impl Instances {
         );
     }
 
-    /// Freezes an instance (SIGSTOP). Its connections stay open, as those of a machine that is gone.
+    /// Freezes an instance (SIGSTOP). Its connections stay open, as those of a machine that is
+    /// gone.
     pub(crate) fn freeze(&self, id: &str) {
         self.running[id].signal(Signal::STOP);
     }

@@ -138,9 +138,9 @@ fn other_shifts_and_teardowns_are_refused_also_with_force_but_a_policy_passes() 
     let shifts = targets.map(|target| shift(vec![to("s", target)], forced()));
     let teardowns = ["v1", "v2"].map(|name| teardown("s", name, forced()));
     for command in shifts.iter().chain(&teardowns) {
-        let refusal = world.refused(command).to_string();
+        let refusal = describe_notices(&[(&world.refused(command)).into()]);
         assert!(
-            refusal.contains("rollout promote s") && refusal.contains("rollout abort s"),
+            refusal.contains("Promote s v2") && refusal.contains("Abort s v2"),
             "{refusal}"
         );
     }

@@ -278,7 +278,7 @@ mod tests {
     fn view_of_a_group_is_computed_once() {
         let view = Catalog::with(&[("v1", 1), ("v2", 1)]).view();
         let service = PublishedView::after(None, view, 0);
-        let group = |name| service.of_group(&GroupName::parse(name).expect("valid"));
+        let group = |name| service.group_view(&GroupName::parse(name).expect("valid"));
         let (first, second) = (group("v1").expect("known"), group("v1").expect("known"));
         assert!(Arc::ptr_eq(&first, &second));
         assert_eq!(group("v3").map(|view| view.revision()), None);

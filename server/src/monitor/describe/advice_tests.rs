@@ -55,9 +55,11 @@ fn run(seeds: std::ops::Range<u64>) -> Counts {
                         && action.target == "v2"
                 });
                 if !is_advised {
+                    let has_own_alarm = alarms.iter().any(|alarm| alarm.service == service);
                     let kind = match fault {
                         _ if system.has_small_old_release(&service) => "the old release has shrunk",
                         Fault::OverloadsDependencies => "the release overloads a dependency",
+                        _ if !has_own_alarm => "only its callers have an alarm yet",
                         _ => "other",
                     };
                     *counts.not_advised.entry(kind).or_default() += 1;
