@@ -26,6 +26,9 @@ use crate::rate::{FAILED_MIN, Fault};
 use crate::service_load::ServiceLoad;
 use crate::threshold::Threshold;
 
+/// A long window raises a finding only if one of its faults is from this time.
+const NEW_FAULT_WITHIN: Duration = Duration::from_secs(60);
+
 /// The rise of the failures with which they have begun at a switch. The ratio is lower than that of
 /// an alarm, because gRPC clients also report usual errors such as NOT_FOUND.
 const RISE_AT_SWITCH: Threshold = Threshold::new(1.5, 0.03);
@@ -211,6 +214,16 @@ impl Evidence<'_> {
     /// Whether the shorter windows agree with a finding of the window with this `length`.
     fn still_applies(&self, scope: &Scope, subject: &Subject, length: Duration) -> bool {
         let is_raised = self.raised.iter().any(|raised| raised.is_about(subject));
+
+        // A window without calls is below no threshold. Without this check, the faults of a
+        // repaired incident would raise a new alarm as soon as the calls stop.
+        let has_new_fault = self
+            .excesses(scope, subject)
+            .any(|(window, excess)| window <= NEW_FAULT_WITHIN && excess.rate.faults > 0);
+        if !is_raised && !has_new_fault {
+            return false;
+        }
+
         let mut shorter = self
             .excesses(scope, subject)
             .take_while(|(shorter, _)| *shorter < length);

@@ -15,7 +15,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 use trimtab_client_core::backoff::Backoff;
+use trimtab_proto::v1::Alarm;
 use trimtab_registry::command::Command;
+use trimtab_registry::state::Registry;
 
 use self::alarm_queue::AlarmQueue;
 use self::event::Event;
@@ -56,7 +58,8 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
     loop {
         ticks.tick().await;
         while let Ok(change) = changes.try_recv() {
-            deliveries.alarms.push(change);
+            let has_all_calls = has_all_calls(&monitor.cluster.raft.registry(), &change.alarm);
+            deliveries.alarms.push(change, has_all_calls);
         }
         for event in deliveries.next_events(monitor) {
             deliveries.busy.insert(event.subject.clone());
@@ -65,6 +68,17 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
                 .spawn(deliver(monitor.clone(), sender.clone(), event));
         }
     }
+}
+
+/// Whether the group of an alarm is the only one with weight.
+fn has_all_calls(registry: &Registry, alarm: &Alarm) -> bool {
+    let service = alarm
+        .service
+        .parse()
+        .ok()
+        .and_then(|name| registry.service(&name));
+    let only = service.and_then(|service| service.route()?.weights.only());
+    only.is_some_and(|group| group.as_str() == alarm.group)
 }
 
 impl Deliveries {

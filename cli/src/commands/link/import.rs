@@ -10,7 +10,7 @@ use tracing::{info, warn};
 use trimtab_admin::AdminClient;
 use trimtab_admin::watch::WatchEvent;
 use trimtab_client::Error;
-use trimtab_proto::v1::{Instance, SourceInstance, View};
+use trimtab_proto::v1::{Instance, InstanceStatus, SourceInstance, View};
 use trimtab_proto::{link, metrics_endpoint, pod_metadata};
 use trimtab_registry::destination::Level;
 use trimtab_registry::name::ID_BYTES_MAX;
@@ -153,7 +153,7 @@ async fn until_unused(
             WatchEvent::Staleness { .. } => continue,
         };
         // Local groups get the calls, so no caller uses an imported instance.
-        if release::destination(&view).level < Level::Remote {
+        if release::destination(&view, InstanceStatus::Ready).level < Level::Remote {
             return Ok(());
         }
         let is_removed = |instance: &Instance| removed.iter().any(|other| is_same(instance, other));
@@ -181,12 +181,9 @@ fn is_same(a: &Instance, b: &Instance) -> bool {
     a.id == b.id && a.address == b.address
 }
 
-/// The ready instances of the release that the link imports, as instances of its own group.
+/// The instances of the release that the link imports, as instances of its own group.
 fn importable(link: &str, view: &View) -> InstanceSet {
-    let ready = release::to_import(view)
-        .into_iter()
-        .flat_map(|group| release::ready(view, group));
-    let imported = ready.map(|instance| {
+    let imported = release::to_import(view).into_iter().map(|instance| {
         // Both regions can have an instance with the same id, so the id gets the name of the link
         // as a prefix. An id can also be an address, whose colons and brackets are not valid in
         // such a name.

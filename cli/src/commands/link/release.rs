@@ -5,8 +5,9 @@ use trimtab_registry::destination::{Destination, Level};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::policy::FallbackPolicy;
 
-/// The groups that get the calls of a view, each with its ready capacity.
-pub(super) fn destination(view: &View) -> Destination<(&str, u64)> {
+/// The groups that get the calls of a view, each with the capacity of its instances that have this
+/// `status`. Other instances do not count.
+pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<(&str, u64)> {
     let route = view.route();
     let policy = match route.policy.unwrap_or_default().fallback() {
         v1::FallbackPolicy::None => FallbackPolicy::None,
@@ -33,11 +34,22 @@ pub(super) fn destination(view: &View) -> Destination<(&str, u64)> {
             policy,
         );
 
-        let capacity: u64 = ready(view, &group.name)
+        let capacity: u64 = instances(view, &group.name, status)
             .map(|instance| u64::from(instance.capacity))
             .sum();
         (capacity > 0).then_some(((group.name.as_str(), capacity), level))
     }))
+}
+
+/// The instances to import. If none is ready, they are the suspect ones, which the other region
+/// calls too: they may only have lost the connection to their registry.
+pub(super) fn to_import(view: &View) -> Vec<&Instance> {
+    for status in [InstanceStatus::Ready, InstanceStatus::Suspect] {
+        if let Some(group) = group_to_import(view, status) {
+            return instances(view, group, status).collect();
+        }
+    }
+    Vec::new()
 }
 
 /// Returns the group to import. The candidates are the groups that get the other region's own calls
@@ -46,8 +58,8 @@ pub(super) fn destination(view: &View) -> Destination<(&str, u64)> {
 ///
 /// No release that a rollout has never judged is imported, and nothing that the other region has
 /// imported itself.
-pub(super) fn to_import(view: &View) -> Option<&str> {
-    let Destination { level, groups } = destination(view);
+fn group_to_import(view: &View, status: InstanceStatus) -> Option<&str> {
+    let Destination { level, groups } = destination(view, status);
     if matches!(level, Level::Dark | Level::Remote) {
         return None;
     }
@@ -63,10 +75,14 @@ pub(super) fn to_import(view: &View) -> Option<&str> {
         .map(|(name, _)| name)
 }
 
-pub(super) fn ready<'a>(view: &'a View, group: &'a str) -> impl Iterator<Item = &'a Instance> {
-    view.instances.iter().filter(move |instance| {
-        instance.group == group && instance.status() == InstanceStatus::Ready
-    })
+fn instances<'a>(
+    view: &'a View,
+    group: &'a str,
+    status: InstanceStatus,
+) -> impl Iterator<Item = &'a Instance> {
+    view.instances
+        .iter()
+        .filter(move |instance| instance.group == group && instance.status() == status)
 }
 
 #[cfg(test)]
@@ -77,7 +93,7 @@ mod tests {
     use super::*;
 
     /// Each group has its state and the number of its ready instances. The oldest comes first.
-    fn imported(groups: &[(&str, v1::GroupState, usize)]) -> Option<String> {
+    fn view(groups: &[(&str, v1::GroupState, usize)]) -> View {
         let mut view = View::default();
         let mut route = Route::default();
         for (name, state, ready) in groups {
@@ -102,7 +118,23 @@ mod tests {
             }
         }
         view.route = Some(route);
-        to_import(&view).map(str::to_owned)
+        view
+    }
+
+    fn imported(groups: &[(&str, v1::GroupState, usize)]) -> Option<String> {
+        Some(to_import(&view(groups)).first()?.group.clone())
+    }
+
+    #[test]
+    fn suspect_instances_are_imported_if_none_is_ready() {
+        let mut view = view(&[("v1", Active, 3)]);
+        view.instances[0].set_status(InstanceStatus::Suspect);
+        assert_eq!(to_import(&view).len(), 2);
+
+        for instance in &mut view.instances {
+            instance.set_status(InstanceStatus::Suspect);
+        }
+        assert_eq!(to_import(&view).len(), 3);
     }
 
     #[test]

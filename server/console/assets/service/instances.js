@@ -71,7 +71,7 @@ const pairs = (metadata) => Object.entries(metadata).map(([key, value]) => `${ke
  * @type {(status: DescribeResponse, instances: InstanceDetail[]) => InstanceDetail[]}
  */
 function sorted({ alarms }, instances) {
-  const failing = alarms.map(({ action }) => action?.drain?.instance_id);
+  const failing = alarms.map(({ action }) => action?.kind === 'drain' && action.target);
   const order = Object.keys(TONES);
   const rank = (/** @type {InstanceDetail} */ { id, status }) => (failing.includes(id) ? -1 : order.indexOf(status));
   return SORTING.sorted(instances.sort((a, b) => rank(a) - rank(b) || byName(a.group, b.group) || byName(a.id, b.id)));

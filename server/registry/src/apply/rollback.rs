@@ -62,6 +62,12 @@ impl Registry {
                 continue;
             };
 
+            // The capacity of the other region is not known here, and the operator has allowed it.
+            if fails_over(service, &new.route, std::slice::from_ref(&group.name)) {
+                revocable.insert(group.name.clone(), None);
+                continue;
+            }
+
             let too_small = new
                 .route
                 .weights

@@ -2,13 +2,14 @@
 //! (pure).
 
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::v1::{Alarm, AlarmKind, GroupStatus};
+use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, GroupState, GroupStatus};
+use trimtab_registry::notice::Verb;
 use trimtab_registry::view::ServiceView;
 
 use super::callers::{self, CallerFacts};
 use super::{
-    address_conflicts, calls, instances, mass_expiry, recovered_split, rollback_advice, rollout,
-    route, sources,
+    action, address_conflicts, calls, instances, mass_expiry, recovered_split, rollback_advice,
+    rollout, route, sources,
 };
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::stored_state::StoredState;
@@ -48,6 +49,7 @@ pub(in crate::monitor) fn alarms(
     add_lost_instances(&mut alarms, view, groups, details);
 
     adapt_to_rollout(&mut alarms, view, stored);
+    adapt_to_failing_calls(&mut alarms, view, groups);
     if stored.has_sources {
         super::pods::adjust(&mut alarms, view, load, stored);
     }
@@ -128,6 +130,52 @@ fn add_lost_instances(
         details.loss,
         details.now_ms,
     ));
+}
+
+/// Corrects the other alarms of a service whose calls fail.
+fn adapt_to_failing_calls(alarms: &mut Vec<Alarm>, view: &ServiceView, groups: &[GroupStatus]) {
+    let Some(failing) = alarms
+        .iter()
+        .find(|alarm| alarm.kind() == AlarmKind::CallsFail)
+    else {
+        return;
+    };
+
+    // Just after a switch, the new release is also worse than the last calls of the old one. One
+    // alarm with the advice to roll it back is enough.
+    if let Some(advised) = failing.action.clone() {
+        alarms.retain(|alarm| {
+            alarm.kind() != AlarmKind::ReleaseFails || alarm.action.as_ref() != Some(&advised)
+        });
+    }
+
+    // A group without weight that gets the failing calls now must not become the route.
+    let can_fail_over = groups
+        .iter()
+        .any(|group| group.state() == GroupState::Remote && group.ready > 0);
+    for alarm in alarms {
+        let switch = alarm
+            .action
+            .as_ref()
+            .filter(|action| action.kind() == ActionKind::Switch);
+        let target =
+            switch.and_then(|switch| groups.iter().find(|group| group.name == switch.target));
+        let Some(group) =
+            target.filter(|group| group.intended_basis_points == 0 && group.errors > 0)
+        else {
+            continue;
+        };
+
+        let name = &group.name;
+        if can_fail_over && group.state() == GroupState::Dark {
+            alarm.advice = format!("The calls to {name} fail. To send them to the other region");
+            alarm.action = action(Verb::Rollback, &view.service, name);
+        } else {
+            alarm.advice =
+                format!("The calls to {name} fail, so start instances of a release that works");
+            alarm.action = None;
+        }
+    }
 }
 
 /// Corrects advice to roll back, and lets the alarms of a rollout replace the general ones.

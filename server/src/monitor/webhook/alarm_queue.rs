@@ -34,16 +34,11 @@ pub(super) struct AlarmQueue {
     /// The alarms whose begin was sent. The event for the end repeats the text of the begin, so
     /// that a receiver can match the two.
     sent: BTreeMap<String, Alarm>,
-    left_out: BTreeMap<String, LeftOut>,
+    /// The symptoms that are not sent, each with the last time at which its cause was sent and had
+    /// not ended.
+    left_out: BTreeMap<String, u64>,
     /// The alarms from before the election, each with the time until which its end is not certain.
     inherited: BTreeMap<String, u64>,
-}
-
-/// A symptom that is not sent, because its cause was.
-struct LeftOut {
-    cause: String,
-    /// The last time at which the cause was sent and had not ended.
-    covered_ms: u64,
 }
 
 /// What happens to the oldest event of a subject.
@@ -56,8 +51,10 @@ enum Decision {
 }
 
 impl AlarmQueue {
-    /// Adds a change, if its alarm needs a person.
-    pub(super) fn push(&mut self, changed: AlarmChange) {
+    /// Adds a change, if its alarm needs a person. `has_all_calls` says whether the group of the
+    /// alarm has all weight now.
+    pub(super) fn push(&mut self, changed: AlarmChange, has_all_calls: bool) {
+        let subject = event::subject_of_alarm(&changed.alarm);
         let needs_person = match changed.alarm.kind() {
             // The status can be from before this replica's election, so the alarm may be over
             // already.
@@ -66,13 +63,18 @@ impl AlarmQueue {
             AlarmKind::CheckOverdue => true,
             // No call fails yet, so an operator would notice it only in the outage.
             AlarmKind::FailoverBroken => true,
+            // A rollout or a deploy script watches a canary, but may have ended after the switch.
+            // The end of such an alarm usually comes from a rollback, so the weight is gone then.
+            AlarmKind::ReleaseFails | AlarmKind::ReleaseSlow => match changed.change {
+                Change::Ended => self.has_begun(&subject),
+                Change::Found | Change::Began => has_all_calls,
+            },
             _ => changed.alarm.severity() == Severity::Critical,
         };
         if !needs_person {
             return;
         }
 
-        let subject = event::subject_of_alarm(&changed.alarm);
         if changed.change == Change::Found {
             self.inherited
                 .insert(subject.clone(), changed.at_ms + ELECTION_SETTLES_MS);
@@ -84,6 +86,14 @@ impl AlarmQueue {
             // The two oldest events, a begin and an end, are dropped together, so that the rest
             // still alternates.
             queue.drain(..2);
+        }
+    }
+
+    /// Whether the last event of a subject, sent or waiting, is a begin.
+    fn has_begun(&self, subject: &str) -> bool {
+        match self.waiting.get(subject).and_then(VecDeque::back) {
+            Some(last) => last.change != Change::Ended,
+            None => self.sent.contains_key(subject),
         }
     }
 
@@ -109,19 +119,53 @@ impl AlarmQueue {
                 changed.alarm = newest(changed.alarm, current.clone());
             }
 
-            let decision = self.decide(&subject, &changed, status_ms);
+            let decision = if self.is_covered(&changed, current.clone()) {
+                Decision::Withhold
+            } else {
+                self.decide(&subject, &changed, status_ms)
+            };
+
             let queue = self.waiting.entry(subject.clone()).or_default();
             if decision == Decision::Send {
                 queue.pop_front();
                 events.push(self.record(subject, changed, current.clone()));
             } else if decision == Decision::Withhold && queue.len() >= 2 {
-                queue.drain(..2);
+                // The last leader may have sent the begin of an inherited alarm, so its end stays.
+                let dropped = if changed.change == Change::Found {
+                    1
+                } else {
+                    2
+                };
+                queue.drain(..dropped);
                 self.left_out.remove(&subject);
             }
         }
 
         self.waiting.retain(|_, queue| !queue.is_empty());
         events
+    }
+
+    /// Whether another current alarm of the same service makes this event redundant or false.
+    fn is_covered<'a>(
+        &self,
+        changed: &AlarmChange,
+        current: impl Iterator<Item = &'a Alarm>,
+    ) -> bool {
+        use AlarmKind::{CallsFail, FailedOver, GroupDown, ReleaseFails, ReleaseSlow, ServiceDown};
+
+        let mut of_service = current.filter(|other| other.service == changed.alarm.service);
+        match (changed.change, changed.alarm.kind()) {
+            // An outage that takes another form has not ended. The receiver must first know that
+            // form.
+            (Change::Ended, ServiceDown | FailedOver) => of_service.any(|other| {
+                matches!(other.kind(), ServiceDown | FailedOver | GroupDown)
+                    && !self.sent.contains_key(&event::subject_of_alarm(other))
+            }),
+            (Change::Found | Change::Began, ReleaseFails | ReleaseSlow) => {
+                of_service.any(|other| other.kind() == CallsFail)
+            }
+            _ => false,
+        }
     }
 
     fn decide(&mut self, subject: &str, changed: &AlarmChange, status_ms: u64) -> Decision {
@@ -140,7 +184,9 @@ impl AlarmQueue {
         // because the wall clock can go back.
         let age_ms = status_ms.abs_diff(changed.at_ms);
         match changed.alarm.kind() {
-            AlarmKind::CallsFail | AlarmKind::ServiceDown if age_ms < CAUSE_KNOWN_MS => {
+            AlarmKind::CallsFail | AlarmKind::ServiceDown | AlarmKind::ReleaseFails
+                if age_ms < CAUSE_KNOWN_MS =>
+            {
                 Decision::Wait
             }
             AlarmKind::FailoverBroken if age_ms < LINK_STARTS_MS => Decision::Withhold,
@@ -150,20 +196,15 @@ impl AlarmQueue {
 
     /// Leaves a symptom out while its cause has been sent and has not ended.
     fn decide_symptom(&mut self, subject: &str, alarm: &Alarm, status_ms: u64) -> Decision {
-        // A service with few calls does not show its cause in each status. If the alarm names no
-        // cause now, the cause from an earlier status is used.
-        let cause = match self.left_out.get(subject) {
-            _ if !alarm.likely_cause.is_empty() => alarm.likely_cause.clone(),
-            Some(left_out) => left_out.cause.clone(),
-            None => return Decision::Send,
+        let is_of_cause = |other: &Alarm| {
+            !alarm.likely_cause.is_empty()
+                && other.service == alarm.likely_cause
+                && causes::is_trouble(other)
         };
-        let is_of_cause = |other: &Alarm| other.service == cause && causes::is_trouble(other);
 
         // The cause was sent and has not ended, so the receiver already knows of the incident.
         if self.sent.values().any(is_of_cause) {
-            let covered_ms = status_ms;
-            self.left_out
-                .insert(subject.to_owned(), LeftOut { cause, covered_ms });
+            self.left_out.insert(subject.to_owned(), status_ms);
             return Decision::Withhold;
         }
 
@@ -175,10 +216,10 @@ impl AlarmQueue {
             return Decision::Wait;
         }
 
-        // The cause has ended, or was never sent. A symptom that was left out gets some time to end
-        // too, before it is sent as an alarm of its own.
+        // The cause has ended, was never sent, or is not named any more. A symptom that was left
+        // out gets some time to end too, before it is sent as an alarm of its own.
         match self.left_out.get(subject) {
-            Some(left_out) if status_ms.abs_diff(left_out.covered_ms) < SYMPTOM_ENDS_MS => {
+            Some(covered_ms) if status_ms.abs_diff(*covered_ms) < SYMPTOM_ENDS_MS => {
                 Decision::Withhold
             }
             _ => Decision::Send,
@@ -266,7 +307,7 @@ mod tests {
     fn alarm_about_failed_calls_waits_for_its_cause_also_after_an_election() {
         for begin in [Change::Began, Change::Found] {
             let mut queue = AlarmQueue::default();
-            queue.push(changed(begin, 1_000));
+            queue.push(changed(begin, 1_000), true);
             assert_eq!(texts(&mut queue, 2_000, &[failing("calls fail")]), [""; 0]);
             let later = [failing("pay is the cause")];
             assert_eq!(
@@ -274,7 +315,7 @@ mod tests {
                 ["Alarm of shop: pay is the cause"]
             );
             assert_eq!(texts(&mut queue, 9_000, &later), [""; 0]);
-            queue.push(changed(Change::Ended, 64_000));
+            queue.push(changed(Change::Ended, 64_000), true);
             assert_eq!(
                 texts(&mut queue, 64_000, &[]),
                 ["This alarm of shop has ended. It said: pay is the cause"]
@@ -293,11 +334,14 @@ mod tests {
     /// A queue that has sent the cause of an incident, and has left out its symptom.
     fn after_one_page() -> AlarmQueue {
         let mut queue = AlarmQueue::default();
-        queue.push(AlarmChange {
-            alarm: symptom(),
-            ..changed(Change::Began, 0)
-        });
-        queue.push(changed(Change::Began, 2_000));
+        queue.push(
+            AlarmChange {
+                alarm: symptom(),
+                ..changed(Change::Began, 0)
+            },
+            true,
+        );
+        queue.push(changed(Change::Began, 2_000), true);
 
         let both = [failing("calls fail"), symptom()];
         assert_eq!(texts(&mut queue, 3_000, &both), [""; 0]);
@@ -307,7 +351,7 @@ mod tests {
         );
         assert_eq!(texts(&mut queue, 90_000, &both), [""; 0]);
 
-        queue.push(changed(Change::Ended, 95_000));
+        queue.push(changed(Change::Ended, 95_000), true);
         assert_eq!(texts(&mut queue, 95_000, &[symptom()]).len(), 1);
         queue
     }
@@ -315,10 +359,13 @@ mod tests {
     #[test]
     fn incident_pages_once() {
         let mut queue = after_one_page();
-        queue.push(AlarmChange {
-            alarm: symptom(),
-            ..changed(Change::Ended, 100_000)
-        });
+        queue.push(
+            AlarmChange {
+                alarm: symptom(),
+                ..changed(Change::Ended, 100_000)
+            },
+            true,
+        );
         assert_eq!(texts(&mut queue, 100_000, &[]), [""; 0]);
         assert_eq!(texts(&mut queue, 200_000, &[]), [""; 0]);
     }
@@ -333,12 +380,84 @@ mod tests {
     }
 
     #[test]
+    fn symptom_that_no_longer_names_its_cause_pages() {
+        let mut queue = AlarmQueue::default();
+        queue.push(changed(Change::Began, 0), true);
+        queue.push(change_of(Change::Began, symptom(), 0), true);
+        let mut both = [failing("calls fail"), symptom()];
+        assert_eq!(texts(&mut queue, 3_000, &both).len(), 1);
+        assert_eq!(texts(&mut queue, 4_000, &both), [""; 0]);
+
+        both[1].likely_cause.clear();
+        assert_eq!(
+            texts(&mut queue, 30_000, &both),
+            ["Alarm of front: its calls fail"]
+        );
+    }
+
+    fn change_of(change: Change, alarm: Alarm, at_ms: u64) -> AlarmChange {
+        AlarmChange {
+            change,
+            alarm,
+            at_ms,
+        }
+    }
+
+    fn of_kind(kind: AlarmKind, severity: Severity) -> Alarm {
+        Alarm {
+            kind: kind.into(),
+            severity: severity.into(),
+            ..failing(kind.as_str_name())
+        }
+    }
+
+    #[test]
+    fn failover_does_not_end_while_the_service_is_still_down() {
+        let failover = [of_kind(AlarmKind::FailedOver, Severity::Critical)];
+        let mut queue = AlarmQueue::default();
+        queue.push(change_of(Change::Began, failover[0].clone(), 0), true);
+        assert_eq!(texts(&mut queue, 0, &failover).len(), 1);
+
+        queue.push(change_of(Change::Ended, failover[0].clone(), 9_000), true);
+        let down = [of_kind(AlarmKind::GroupDown, Severity::Error)];
+        assert_eq!(texts(&mut queue, 9_000, &down), [""; 0]);
+        assert_eq!(texts(&mut queue, 20_000, &[]).len(), 1);
+    }
+
+    #[test]
+    fn worse_release_pages_only_after_its_switch() {
+        for kind in [AlarmKind::ReleaseFails, AlarmKind::ReleaseSlow] {
+            for has_all_calls in [false, true] {
+                let current = [of_kind(kind, Severity::Error)];
+                let mut queue = AlarmQueue::default();
+                queue.push(
+                    change_of(Change::Began, current[0].clone(), 0),
+                    has_all_calls,
+                );
+                assert_eq!(
+                    texts(&mut queue, 3_000, &current).len(),
+                    usize::from(has_all_calls)
+                );
+
+                queue.push(change_of(Change::Ended, current[0].clone(), 9_000), false);
+                assert_eq!(
+                    texts(&mut queue, 9_000, &[]).len(),
+                    usize::from(has_all_calls)
+                );
+            }
+        }
+    }
+
+    #[test]
     fn symptom_pages_if_its_cause_does_not() {
         let mut queue = AlarmQueue::default();
-        queue.push(AlarmChange {
-            alarm: symptom(),
-            ..changed(Change::Began, 0)
-        });
+        queue.push(
+            AlarmChange {
+                alarm: symptom(),
+                ..changed(Change::Began, 0)
+            },
+            true,
+        );
         assert_eq!(
             texts(&mut queue, 3_000, &[symptom()]),
             ["Alarm of front: its calls fail"]
@@ -349,12 +468,12 @@ mod tests {
     fn alarm_that_a_new_leader_loses_for_some_seconds_does_not_end() {
         let mut queue = AlarmQueue::default();
         let current = [failing("calls fail")];
-        queue.push(changed(Change::Found, 0));
+        queue.push(changed(Change::Found, 0), true);
         assert_eq!(texts(&mut queue, 3_000, &current).len(), 1);
 
-        queue.push(changed(Change::Ended, 5_000));
+        queue.push(changed(Change::Ended, 5_000), true);
         assert_eq!(texts(&mut queue, 5_000, &[]), [""; 0]);
-        queue.push(changed(Change::Began, 15_000));
+        queue.push(changed(Change::Began, 15_000), true);
         assert_eq!(texts(&mut queue, 15_000, &current), [""; 0]);
         assert_eq!(texts(&mut queue, 90_000, &current), [""; 0]);
     }
@@ -362,8 +481,8 @@ mod tests {
     #[test]
     fn alarm_that_ends_while_it_waits_is_sent_before_its_end() {
         let mut queue = AlarmQueue::default();
-        queue.push(changed(Change::Began, 1_000));
-        queue.push(changed(Change::Ended, 2_000));
+        queue.push(changed(Change::Began, 1_000), true);
+        queue.push(changed(Change::Ended, 2_000), true);
         assert_eq!(texts(&mut queue, 4_000, &[]), ["Alarm of shop: calls fail"]);
         assert_eq!(
             texts(&mut queue, 4_000, &[]),

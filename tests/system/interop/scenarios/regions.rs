@@ -80,7 +80,7 @@ impl Regions {
     }
 
     /// Waits until the calls of each caller in east succeed at this release. Prints how long after
-    /// `since` its last failed call began.
+    /// `since` it reached the release, and its last failed call began.
     fn until_served_by(&self, release: &str, since: f64) {
         for caller in &self.east.callers {
             let served = wait_at_most(FAILOVER_LIMIT, || {
@@ -99,8 +99,17 @@ impl Regions {
                 .iter()
                 .map(|call| call.began - since)
                 .fold(0.0, f64::max);
+
+            // A caller whose calls all hang begins no new ones, so it has no late failures.
+            let first = caller
+                .calls
+                .since(since)
+                .iter()
+                .filter(|call| call.is_to(release))
+                .map(|call| call.began - since)
+                .fold(f64::INFINITY, f64::min);
             println!(
-                "  {} to {release}: {} calls failed, the last after {last:.1} s",
+                "  {} reached {release} after {first:.1} s. {} calls failed, the last after {last:.1} s",
                 caller.kind,
                 failed.len()
             );

@@ -439,9 +439,11 @@ impl System {
             ..ServiceDetails::default()
         };
 
-        let mut count = CallerCount::default();
-        count.callers = 1;
-        count.confirmed = 1;
+        let count = CallerCount {
+            callers: 1,
+            confirmed: 1,
+            ..CallerCount::default()
+        };
         let callers = CallerFacts {
             count,
             behind: &[],
