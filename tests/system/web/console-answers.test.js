@@ -76,7 +76,7 @@ test('a refusal offers a button for each next step that it advises', async (t) =
   const dialog = page.getByRole('dialog');
   await dialog.getByRole('button', { name: 'Promote the rollout of v2 in mail' }).waitFor();
   await dialog.getByRole('button', { name: 'Roll back v2 of mail' }).click();
-  await dialog.getByRole('button', { name: 'Roll back v2', exact: true, disabled: false }).click();
+  await dialog.getByRole('button', { name: 'Roll back v2', disabled: false }).click();
   await page.getByText('The change is made.').waitFor();
   assert.equal((await registry.cli('rollout', 'status', 'mail')).rollout.state, 'rolled_back');
 });

@@ -89,7 +89,7 @@ for (const [name, own, other] of [['ann', 'cart', 'pay'], ['bob', 'pay', 'cart']
     assert.equal(refused.status(), 403);
     assert.match(await refused.text(), new RegExp(`may change ${own}.*not ${other}`));
 
-    await page.getByRole('link', { name: own, exact: true }).click();
+    await page.getByRole('table', { name: 'Services' }).getByRole('link', { name: own, exact: true }).click();
     await live(page);
     await page.getByText('production-eu').waitFor();
     assert.equal(await page.getByRole('link', { name: 'Dashboard' }).getAttribute('href'), `https://charts.example/${own}`);

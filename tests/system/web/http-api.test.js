@@ -59,8 +59,8 @@ test('the API returns the JSON of the command line', async () => {
   }
   await assertSame(['rollout', 'status', 'cart'], () => get('services/cart/rollout'));
   await assertSame(['status'], async () => {
-    const { total, matching, unhealthy, rollouts, at, ...asPrinted } = await get('services');
-    assert.deepEqual([total, matching, rollouts.length], [2, 2, 1]);
+    const { total, matching, unhealthy, rollouts, changes, at, ...asPrinted } = await get('services');
+    assert.deepEqual([total, matching, rollouts.length, changes.length], [2, 2, 1, 2]);
     return asPrinted;
   });
   await assertSame(['cluster', 'status'], () => get('cluster'), ['connections', 'disk_free_bytes']);
