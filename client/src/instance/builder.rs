@@ -267,7 +267,7 @@ impl InstanceBuilder {
             return Ok(None);
         }
 
-        let Some(credentials) = credentials else {
+        let Some(credentials) = credentials.cloned() else {
             return Err(Error::invalid(
                 "InstanceBuilder::tls, InstanceBuilder::allow and TRIMTAB_SERVES_TLS need a \
                  certificate; set TRIMTAB_TLS to its directory",
@@ -279,10 +279,10 @@ impl InstanceBuilder {
                  InstanceBuilder::tls",
             ));
         }
-        tls::check_can_serve(credentials)?;
+        tls::check_can_serve(&credentials)?;
 
         Ok(Some(ServerTls {
-            credentials: credentials.clone(),
+            credentials,
             allow_plain_text: Arc::clone(&self.client.leases().allow_plain_text),
             allow: self.allow.clone(),
         }))

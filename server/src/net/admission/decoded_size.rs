@@ -31,7 +31,7 @@ pub struct Shape {
 /// Decodes the messages of a stream after [`check`].
 pub(crate) struct CheckedDecoder<T>(&'static Shape, PhantomData<T>);
 
-/// Checks that an encoded message needs at most [`DECODED_BYTES_MAX`] when it is decoded.
+/// Checks that an encoded message needs at most `DECODED_BYTES_MAX` when it is decoded.
 ///
 /// # Errors
 /// RESOURCE_EXHAUSTED: the message has too many fields. INVALID_ARGUMENT: it cannot be decoded.

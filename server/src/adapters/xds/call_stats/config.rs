@@ -47,7 +47,7 @@ const POINTS_PER_EXPORT_MAX: u32 = 2_500;
 /// An export has no node, so this header of its request names the release that Envoy belongs to.
 pub(in crate::adapters::xds) const PART_OF_HEADER: &str = "trimtab-part-of";
 
-/// The value of [`PART_OF_HEADER`] for a gateway, whose calls belong to many releases.
+/// The value of `PART_OF_HEADER` for a gateway, whose calls belong to many releases.
 pub const GATEWAY: &str = "*";
 
 /// A gateway reports the calling Pod for one in this many successful calls, and for every call that
