@@ -162,8 +162,8 @@ impl Issued {
     /// once. Keeps their owner, and further CAs if the directory trusts this one already.
     ///
     /// # Errors
-    /// A file cannot be written, or other users can write to the directory. They could read the
-    /// key, or add a CA.
+    /// A file cannot be written, or the directory belongs to another user, or all users can write
+    /// to it. They could read the key, or add a CA. The group of the directory is trusted.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         create_private_directory(directory)?;
         let directory = OpenDirectory::open(directory)?;
@@ -266,8 +266,10 @@ fn read_cas(directory: &Path) -> Option<String> {
     String::from_utf8(cas).ok()
 }
 
-/// Checks that a directory belongs to this user or to root, and is not writable by all users. The
-/// permissions of its group are not checked.
+/// Checks that a directory belongs to this user or to root, and is not writable by all users.
+///
+/// Its group may write to it, because many systems give each user a group of their own and create
+/// directories with the mode 775.
 #[cfg(unix)]
 fn check_is_private(directory: &Path) -> io::Result<()> {
     use std::os::unix::fs::MetadataExt as _;

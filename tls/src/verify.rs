@@ -100,7 +100,7 @@ fn judge_replica(
 
         // An identity that `roles` does not know is a reader in the trust domain of this process,
         // and has no role outside of it. Such an identity may still be that of a replica.
-        Some(Role::Reader(_)) | None => {
+        Some(Role::Reader(None)) | None => {
             // A certificate that was issued for a reader is refused. It may have a host name too,
             // and its owner could then pose as the registry.
             if matches!(RoleMapping::builtin(identity), Some(Role::Reader(_))) {
@@ -113,7 +113,7 @@ fn judge_replica(
             ReplicaVerdict::CheckHostName
         }
 
-        // Services, operators and all other roles are known not to be replicas.
+        // Services, operators, named readers and all other roles are known not to be replicas.
         Some(_) => ReplicaVerdict::Refuse,
     }
 }

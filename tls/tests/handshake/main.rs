@@ -208,6 +208,20 @@ async fn reader_and_revoked_replica_are_refused_as_replicas() {
 }
 
 #[tokio::test]
+async fn server_that_a_mapping_makes_a_reader_is_refused_as_a_replica() {
+    let certificates = Certificates::new();
+    let client = certificates.load("service/cart");
+    let server = certificates.load("operator/ann");
+
+    let mappings = ["reader/{name}=spiffe://trimtab/operator/{name}".to_owned()];
+    let roles = RoleMapping::new(client.current().identity(), &mappings).expect("valid");
+    let expected = Expected::Replica { roles, id: None };
+
+    let (error, _) = handshake(&client, &server, expected).await.unwrap_err();
+    assert!(error.contains("not to a replica"), "{error}");
+}
+
+#[tokio::test]
 async fn certificate_of_another_ca_is_refused_by_both_sides() {
     let (ours, theirs) = (Certificates::new(), Certificates::new());
     let (client, server) = (theirs.load("operator/ann"), ours.load("replica/1"));
