@@ -23,6 +23,23 @@ impl AdminClient {
         &self,
         request: &'static str,
         options: &ChangeOptions,
+        attempt: F,
+    ) -> Result<T, Error>
+    where
+        F: FnMut(ReplicaChannel, wire::ChangeOptions) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let time_limit = self.time_for_change(request)?;
+        self.change_within(request, options, time_limit, attempt)
+            .await
+    }
+
+    /// Like [`AdminClient::change`], with `time_limit` for all attempts together.
+    async fn change_within<T, F, Fut>(
+        &self,
+        request: &'static str,
+        options: &ChangeOptions,
+        time_limit: Duration,
         mut attempt: F,
     ) -> Result<T, Error>
     where
@@ -30,7 +47,6 @@ impl AdminClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
-        let time_limit = self.time_for_change(request)?;
         let cluster = self.cluster.clone().persistent(self.on_retry);
 
         let current = cluster
@@ -66,7 +82,12 @@ impl AdminClient {
         let time_limit = self.time_for_change(request)?;
 
         loop {
-            match self.change(request, options, &mut attempt).await {
+            let left = time_limit.saturating_sub(started.elapsed());
+            let result = self
+                .change_within(request, options, left, &mut attempt)
+                .await;
+
+            match result {
                 Err(Error::Conflict(reason)) if insists && started.elapsed() < time_limit => {
                     tracing::debug!(request, reason, "starting the change again");
                 }
