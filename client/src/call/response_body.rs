@@ -117,6 +117,7 @@ impl ResponseBody {
         let head = in_flight.call.status;
         let (status, outcome) =
             classify::response_end(head, Some(trailers), self.is_grpc, self.limit);
+        classify::correct_late_status(trailers, self.limit);
         self.end_with(status, outcome);
     }
 
