@@ -50,7 +50,6 @@ impl RetainedEndpoints {
         let listed: BTreeSet<&str> = next.instances().map(|instance| &*instance.id).collect();
         self.0.retain(|id, _| !listed.contains(&**id));
 
-        let before = self.0.len();
         let is_lost = |instance: &&Instance| {
             instance.status == InstanceStatus::Ready
                 && !listed.contains(&*instance.id)
@@ -91,7 +90,11 @@ impl RetainedEndpoints {
             self.0.clear();
         }
 
-        self.0.len().saturating_sub(before)
+        // An endpoint that was retained earlier is not in `current`.
+        current
+            .instances()
+            .filter(|instance| self.0.contains_key(&instance.id))
+            .count()
     }
 
     /// Releases endpoints after [`RETENTION`], or when their connection breaks. Returns whether any

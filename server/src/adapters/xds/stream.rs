@@ -60,6 +60,8 @@ pub struct Stream {
     services: BTreeMap<ServiceName, ServiceState>,
     /// The services for the route of an edge that names no services itself.
     registered: BTreeSet<ServiceName>,
+    /// Whether the log already says that `registered` lacks services, because it is full.
+    has_warned_of_limit: bool,
     actions: Vec<Action>,
     /// Whether services were updated since the last [`Stream::advance`]. That function visits all
     /// services, so it is put off and runs once for many updates.
@@ -147,8 +149,9 @@ impl Stream {
         // and the client would keep its last routes for ever.
         let room = SERVICES_MAX.saturating_sub(self.registered.len());
         let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
-        // The warning is logged only by the update that reaches the limit, so it does not repeat.
-        if new.len() > room && room > 0 && self.wants_edge() {
+        if new.len() > room && self.wants_edge() && !self.has_warned_of_limit {
+            self.has_warned_of_limit = true;
+
             let services = services.len();
             let client = self.client.as_ref().map(|client| &client.name);
             warn!(

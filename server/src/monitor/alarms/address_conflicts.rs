@@ -12,14 +12,13 @@ const DESCRIBED_MAX: usize = 3;
 /// Returns an alarm for each address that two processes registered, if the registry cannot decide
 /// which one has it.
 pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) -> Vec<Alarm> {
-    let mut alarms: Vec<Alarm> = claims
+    let mut all = claims
         .iter()
         .map(claim_alarm)
-        .chain(conflicts.iter().filter_map(conflict_alarm))
-        .take(DESCRIBED_MAX)
-        .collect();
+        .chain(conflicts.iter().filter_map(conflict_alarm));
+    let mut alarms: Vec<Alarm> = all.by_ref().take(DESCRIBED_MAX).collect();
 
-    let more = (conflicts.len() + claims.len()).saturating_sub(DESCRIBED_MAX);
+    let more = all.count();
     if more > 0 {
         let message = format!("several processes registered {more} more addresses of this service");
         alarms.push(alarm(AlarmKind::InstanceConflict, message));
