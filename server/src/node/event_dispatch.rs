@@ -33,7 +33,7 @@ pub(super) struct EventDispatcher {
     pub(super) connections: OpenConnections,
     /// The start of this replica. `disruptions` counts time from then.
     pub(super) started: Instant,
-    /// The revision after the last batch of events. A route with a higher revision has changed
+    /// The revision after the last batch of events or snapshot. A route with a higher revision has changed
     /// since.
     pub(super) published: Revision,
 }
@@ -173,6 +173,7 @@ impl ApplyListener for EventDispatcher {
         self.instances.lessor.lock().restored(registry);
         self.instances.keepalives.restored(registry);
         self.callers.views.replace(registry);
+        self.published = registry.applied().revision();
 
         let now = self.started.elapsed();
         for service in registry.services() {
