@@ -1,8 +1,9 @@
 //! Measures the CPU time of a pick, of a call through the balancer, and of a call over a tonic
-//! channel. The server also runs in this process.
+//! channel or with reqwest. The server also runs in this process.
 
 mod calls;
 mod endpoints;
+mod http_calls;
 mod rules;
 
 use std::hint::black_box;
@@ -12,6 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use self::calls::Calls;
 use self::endpoints::Endpoints;
+use self::http_calls::HttpCalls;
 use super::Trial;
 use crate::error::{Error, Result};
 
@@ -22,6 +24,8 @@ pub(crate) const PART_OF_CALL: &str = "least loaded, % of a single call";
 pub(crate) const RULES_PART_OF_CALL: &str = "16 rules, % of a single call";
 /// CPU time of the caller for a call over a tonic channel.
 pub(crate) const CHANNEL: &str = "tonic channel, us";
+/// CPU time of the caller for an HTTP call with reqwest alone.
+const REQWEST: &str = "reqwest, us";
 /// CPU time of the caller for a call through the balancer.
 pub(crate) const BALANCER: &str = "balancer, us";
 /// The same while a rollout compares two releases.
@@ -60,6 +64,15 @@ fn measure(rounds: usize) -> Result<Measured> {
             call = balancer;
         }
     }
+
+    let http_calls = HttpCalls::start()?;
+    for in_flight in IN_FLIGHT {
+        let [reqwest, balancer] = http_calls.compare(in_flight, rounds)?;
+        let case = format!("an HTTP call, {in_flight} in flight");
+        measured.push((case.clone(), REQWEST, reqwest / 1e3));
+        measured.push((case, BALANCER, balancer / 1e3));
+    }
+
     let mut picks =
         [pick(10)?, pick(1_000)?, pick_with_rules(1_000)?].map(|timer| (timer, Vec::new()));
     // The speed of a virtual machine changes within seconds. So each round measures all cases.

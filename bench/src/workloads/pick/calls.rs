@@ -22,7 +22,7 @@ use super::{median, thread_cpu};
 use crate::error::{Error, Result};
 
 /// Number of calls in a measurement. Measurements of the channel and of the balancer alternate.
-const CALLS: u64 = 500;
+pub(super) const CALLS: u64 = 500;
 
 /// Three clients of the same server: a tonic channel, a balancer, and a balancer during a rollout.
 pub(super) struct Calls {
@@ -92,7 +92,7 @@ impl Calls {
     }
 }
 
-fn runtime() -> Result<Runtime> {
+pub(super) fn runtime() -> Result<Runtime> {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.map_err(Error::io("starting a runtime"))
 }
