@@ -222,7 +222,9 @@ fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
     until_imported(&east, &["link.west.v1-0"]);
     assert_eq!(old.terminate(), Some(0));
 
-    east.json(&["rollback", "cart", "v8"]);
+    let rolled_back = east.json(&["rollback", "cart", "v8"]).to_string();
+    let warning = "the calls go to another region until an instance of v7 is ready";
+    assert!(rolled_back.contains(warning), "{rolled_back}");
     assert!(has_alarm(&east.json(&["status", "cart"]), "failed_over"));
     let refused = east.run(&["source", "deny", "cart", "link.west"]);
     assert_eq!(refused.code, Some(5), "{}", refused.stderr);

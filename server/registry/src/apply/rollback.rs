@@ -129,8 +129,8 @@ pub(crate) fn plan(
 
     let route = earlier.route;
     // Without `force`, the new weights must not leave the calls without any instance.
-    let has_destination =
-        takes_calls(&route, &tallies) || fails_over(service, &route, &rolled_back);
+    let is_failover = fails_over(service, &route, &rolled_back);
+    let has_destination = takes_calls(&route, &tallies) || is_failover;
     if !force && route.weights != current.weights && !has_destination {
         return Err(none_ready(service, current, &route));
     }
@@ -142,6 +142,9 @@ pub(crate) fn plan(
     if takes_calls(&route, &tallies) && check_ready(service, current, &route, &rolled_back).is_err()
     {
         earlier.warnings.push(suspect_warning(service, &route));
+    }
+    if is_failover {
+        earlier.warnings.push(failover_warning(service, &route));
     }
 
     // A group that is taken back also loses its rules, which would still send calls to it.
@@ -166,6 +169,16 @@ fn suspect_warning(service: &Service, route: &Route) -> Notice {
         list(groups(route).iter()),
     );
     let status = NextStep::new("To check that", Verb::Status).service(service.name());
+    Notice::new(text, status)
+}
+
+/// The warning that the groups with weight get no calls, because another region gets them.
+fn failover_warning(service: &Service, route: &Route) -> Notice {
+    let text = format!(
+        "the calls go to another region until an instance of {} is ready",
+        list(groups(route).iter()),
+    );
+    let status = NextStep::new("To follow that", Verb::Status).service(service.name());
     Notice::new(text, status)
 }
 
