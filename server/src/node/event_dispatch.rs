@@ -33,8 +33,8 @@ pub(super) struct EventDispatcher {
     pub(super) connections: OpenConnections,
     /// The start of this replica. `disruptions` counts time from then.
     pub(super) started: Instant,
-    /// The revision after the last batch of events or snapshot. A route with a higher revision has changed
-    /// since.
+    /// The revision after the last batch of events or snapshot. A route with a higher revision has
+    /// changed since.
     pub(super) published: Revision,
 }
 

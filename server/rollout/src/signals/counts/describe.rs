@@ -84,7 +84,8 @@ impl Counts {
         }
     }
 
-    /// A sentence after a period, such as ". Most of them: 503 for GET /cart (12)".
+    /// A sentence after a period, such as ". Most frequent in this step: 503 for GET /cart (12)".
+    /// It names its time, because the sentence before it may be about the last minute.
     fn most_frequent(&self) -> String {
         let most: Vec<String> = self
             .statuses
@@ -100,7 +101,7 @@ impl Counts {
         if most.is_empty() {
             String::new()
         } else {
-            format!(". Most of them: {}", most.join(", "))
+            format!(". Most frequent in this step: {}", most.join(", "))
         }
     }
 
