@@ -1,9 +1,11 @@
 //! Tests of `trimtab check`.
 
 use serde_json::Value;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
 
-use crate::process::start_registry;
+use crate::process::{TRIMTAB, start_registry};
 
 #[test]
 fn check_names_what_is_missing_until_it_is_there() {
@@ -32,6 +34,24 @@ fn check_names_what_is_missing_until_it_is_there() {
         forecast.contains("failures") && forecast.contains("responses"),
         "{forecast}"
     );
+}
+
+#[test]
+fn check_reads_the_metrics_of_each_release() {
+    // The metrics of the replica stand for those of the old release.
+    let registry = Harness::replicas(1).ports(&["http"]).spawn(TRIMTAB);
+    let readable = registry.port(1, "http").to_owned();
+    let unreadable = unused_address().to_string();
+    let _instances = [("v1", &readable), ("v2", &unreadable)].map(|(group, address)| {
+        let register = ["register", "catalog", group, address, "--metrics=/metrics"];
+        let instance = registry.start_command(&register);
+        instance.line();
+        instance
+    });
+
+    let checked = registry.run(&["check", "catalog"]).stdout;
+    assert!(checked.contains("× metrics"), "{checked}");
+    assert!(checked.contains(&unreadable), "{checked}");
 }
 
 #[test]

@@ -49,6 +49,23 @@ fn files_of_the_cert_commands_connect_replicas_operator_and_instance() {
 }
 
 #[test]
+fn replica_does_not_start_with_the_certificate_of_an_operator() {
+    let certificates = Certificates::default();
+    let operator = certificates.of("operator/ann");
+    let data = tempfile::tempdir().unwrap();
+
+    let refused = run(&[
+        "serve",
+        "--listen=127.0.0.1:0",
+        "--until-stdin-closes",
+        &format!("--data-dir={}", data.path().display()),
+        &format!("--tls={}", operator.display()),
+    ]);
+    assert_eq!(refused.code, Some(3), "{}", refused.stderr);
+    assert!(refused.stderr.contains("no replica"), "{}", refused.stderr);
+}
+
+#[test]
 fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
     let mut registry = start_secure(&[]);
     let switch = ["switch", "catalog", "v1"];
