@@ -84,8 +84,8 @@ impl Counts {
         }
     }
 
-    /// A sentence after a period, such as ". Most frequent in this step: 503 for GET /cart (12)".
-    /// It names its time, because the sentence before it may be about the last minute.
+    /// A sentence after a period, such as ". Most frequent: 503 for GET /cart". It has no numbers,
+    /// because it is about all calls of the step, and the verdict may count only some of them.
     fn most_frequent(&self) -> String {
         let most: Vec<String> = self
             .statuses
@@ -93,15 +93,15 @@ impl Counts {
             .into_iter()
             .take(2)
             .map(|entry| match &*entry.method {
-                method::OTHER => format!("{} ({})", entry.status, entry.calls),
-                method => format!("{} for {method} ({})", entry.status, entry.calls),
+                method::OTHER => entry.status.to_string(),
+                method => format!("{} for {method}", entry.status),
             })
             .collect();
 
         if most.is_empty() {
             String::new()
         } else {
-            format!(". Most frequent in this step: {}", most.join(", "))
+            format!(". Most frequent: {}", most.join(", "))
         }
     }
 
