@@ -330,8 +330,12 @@ impl RolloutLedger {
             _ => 0,
         };
         let (from, to) = (old.map_or(0, progress), progress(new));
-        // A shipped release goes back to its last step, and from there to its bake.
+        let tries_rollback =
+            matches!(command, Command::MoveRollout(asked) if asked.to == Move::TryRollBack);
+        // A shipped release goes back to its last step, and from there to its bake. The trial of a
+        // rollback always goes to the first step.
         let lowest = match old {
+            _ if tries_rollback => 1,
             Some(old) if steps_back && old.state == State::Done => from - 1,
             Some(old) if steps_back && old.has_shipped => old.plan.bake_step() as usize + 1,
             _ if steps_back => 1,
