@@ -149,10 +149,11 @@ def all_volumes_lost(run):
 
     began = time.monotonic()
     kubectl("--namespace trimtab delete pvc --all --wait=false")
-    kubectl(f"delete pods {stage.REPLICA_PODS}")
+    # kubectl can wait for ever if a new Pod with the same name is there before it begins to watch.
+    kubectl(f"delete pods {stage.REPLICA_PODS} --wait=false")
+    until("no replica has its old volume", lambda: not volumes & claims(), 300, 1)
     until("the instances return", lambda: stage.instances("catalog") == before, 300, 1)
     seconds = time.monotonic() - began
-    require(not volumes & claims(), "a replica kept its volume")
     until("both callers and gateways use the new registry", lambda: trimtab_json("status catalog")["callers_confirmed"] == 4, 180)
     run.traffic.from_now().require_only("v1")
     calls.require_only("v1")
