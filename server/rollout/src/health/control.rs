@@ -109,17 +109,26 @@ impl Health {
             return None;
         }
 
-        let last_minute = self.unsuccessful(MINUTE);
-        let usual_faults = self.state.baseline.client_faults();
+        let last_minute: Sides<Tally> = Sides::from_fn(|side| {
+            let periods = self.window.last(MINUTE);
+            periods.map(|period| period.unsuccessful[side].all).sum()
+        });
 
-        let is_worse = last_minute.mean()? - usual_faults
-            > STEP_BACK_FAULTS.above(before.mean()? - usual_faults)
-            && last_minute.to_rate().chance_above(before.to_rate()) < CHANCE_OF_UNDO;
+        // Fewer calls cannot have made the canary worse. If its fault has grown by itself, an undo
+        // would do harm. So the canary counts with at most the rate from before the step back.
+        let rate_before = before.mean()?;
+        let Tally { total, calls } = last_minute.canary;
+        let counted = last_minute.control + Tally::new(total.min(rate_before * calls), calls);
+
+        let usual_faults = self.state.baseline.client_faults();
+        let threshold = STEP_BACK_FAULTS.above(rate_before - usual_faults);
+        let is_worse = counted.mean()? - usual_faults > threshold
+            && counted.to_rate().chance_above(before.to_rate()) < CHANCE_OF_UNDO;
         is_worse.then(|| {
             format!(
                 "{} has had no success in {} of its calls since {} got more of them, and in {} before",
                 context.canary.service,
-                percent(last_minute.to_rate().part()),
+                percent(self.unsuccessful(MINUTE).to_rate().part()),
                 context.canary.control_names(),
                 percent(before.to_rate().part()),
             )

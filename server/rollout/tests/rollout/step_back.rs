@@ -74,6 +74,24 @@ fn worse_control_of_one_service_and_worse_canary_of_another_hold_the_rollout_in_
     world.assert_says("It is not rolled back, because s v1 has no success");
 }
 
+#[test]
+fn fault_of_the_canary_that_grows_during_a_step_back_is_not_blamed_on_the_control() {
+    let mut world = shipped();
+    world.canary = failing(0.05);
+    world.run_to("progressing at 9000");
+
+    world.canary = failing(0.4);
+    world.run(600);
+
+    assert_eq!(count(&world, NotificationKind::ControlWorse), 0);
+    assert!(
+        world.stage().starts_with("rolled"),
+        "{}: {}",
+        world.stage(),
+        world.message()
+    );
+}
+
 /// Both releases are like `burst` for a third of each minute.
 fn run_with_bursts(world: &mut World, burst: Release, minutes: u32) {
     for (release, seconds) in (0..minutes).flat_map(|_| [(burst, 20), (HEALTHY, 40)]) {
