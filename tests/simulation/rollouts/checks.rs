@@ -195,8 +195,9 @@ impl RolloutLedger {
             Move::Return => {
                 let is_control_bad = canaries.any(|canary| !self.has_healthy_controls(canary));
                 let is_healthy = asked.finding.cause == Cause::None;
+                // An outage that begins with a step back looks like its harm.
                 ensure(
-                    is_healthy || is_control_bad,
+                    is_healthy || is_control_bad || self.outage_until > 0,
                     "a healthy control ended a step back",
                 )
             }
@@ -431,10 +432,13 @@ fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Re
                 !(is_suspected && can_step_back),
                 "a suspected canary is held above its first step",
             )?;
-            ensure(
-                !is_canary_worse || registry.check_roll_back(old).is_err(),
-                "a worse canary is held",
-            )
+
+            // Above the bake, load may be the cause, so the way back begins with a step back.
+            let is_above_bake = old.step > Some(old.plan.bake_step());
+            let has_obstacle = registry.check_roll_back(old).is_err()
+                || (is_above_bake && registry.check_step_back(old).is_err())
+                || checkpoint.is_way_back_broken;
+            ensure(!is_canary_worse || has_obstacle, "a worse canary is held")
         }
         _ => Ok(()),
     }
