@@ -41,6 +41,8 @@ pub struct Outlier<'a> {
     pub faults: u64,
     /// The faults of all instances of the group.
     pub faults_of_group: u64,
+    /// The probability that an instance which equals the others would look so bad, from 0 to 1.
+    pub chance: f64,
 }
 
 /// An outlier within one release.
@@ -49,6 +51,7 @@ struct OutlierRates {
     rate: Rate,
     /// The rate of the worst instance that is not among the worst tenth.
     next_worst: Rate,
+    chance: f64,
 }
 
 impl<'a> Diagnosis<'a> {
@@ -81,6 +84,7 @@ impl<'a> Diagnosis<'a> {
                     id,
                     rate,
                     next_worst,
+                    chance,
                 } = outlier;
 
                 // The faults that the instance would have had at the rate of the next worst one
@@ -93,6 +97,7 @@ impl<'a> Diagnosis<'a> {
                     id,
                     faults: rate.faults,
                     faults_of_group,
+                    chance,
                 });
             }
         }
@@ -196,6 +201,7 @@ fn find(
             id: id.clone(),
             rate,
             next_worst,
+            chance: rate.chance_above(others),
         })
         .collect()
 }

@@ -13,6 +13,11 @@ use crate::rate::{CHANCE, FAILED_MIN, Fault, Rate, may_be_chance, much_faster, s
 /// to compare with.
 pub(super) const FAILED_PART_ALARM: f64 = 0.05;
 
+/// The level at which an outlier gets a finding. It is stricter than [`CHANCE`], because each
+/// instance of each release is another chance for a false alarm. An outlier between the two levels
+/// already does not count against its release.
+const CHANCE_OF_OUTLIER: f64 = 2e-7;
+
 /// Failures above this part of the calls are never normal for a service.
 pub(super) const FAILED_PART_NORMAL_MAX: f64 = 0.5;
 
@@ -121,11 +126,12 @@ impl Calls<'_> {
         instances.any(|instance| instance.group() == group && instance.status() == Status::Ready)
     }
 
-    /// The outliers that are still ready.
+    /// The outliers that are proven, and still ready.
     fn outliers(&self, diagnosis: &Diagnosis<'_>) -> Vec<Finding> {
         let ready = diagnosis.outliers.iter().filter(|outlier| {
             let instance = self.view.instances.get(&outlier.id);
-            instance.is_some_and(|instance| instance.status() == Status::Ready)
+            let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
+            is_ready && outlier.chance < CHANCE_OF_OUTLIER
         });
         // A long window still has the calls of a release that was rolled back. So its outliers
         // count only if their release is still judged.
