@@ -1,7 +1,8 @@
 //! Tests of `trimtab demo`: `--fast`, `--stay`, and the end after SIGINT.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::thread;
@@ -10,9 +11,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 
-use crate::process::{read_all, run, trimtab};
+use crate::process::{read_all, run, start_registry, trimtab};
 
 /// The command lines that contain `directory`, of all processes. Empty on systems without `/proc`.
 fn processes_using(directory: &Path) -> Vec<String> {
@@ -70,6 +72,26 @@ fn an_interrupted_demo_leaves_nothing_behind() {
     assert_eq!(demo.wait().unwrap().code(), Some(1), "{told}");
     assert!(told.contains("stopped on request"), "{told}");
     nothing_is_left(directory.path());
+}
+
+/// The demo and other tests move calls to a group as soon as its server has printed a line.
+#[test]
+fn server_prints_its_line_only_when_it_is_registered() {
+    let mut registry = start_registry();
+    registry.kill(1);
+    let address = unused_address();
+    let listen = format!("--listen={address}");
+    let server = registry.start_command(&["demo", "server", "catalog", "v1", "a", &listen]);
+
+    let mut call = wait_until("an open port", || TcpStream::connect(address).ok());
+    call.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+    assert!(read_all(call).contains("200 OK"));
+    assert_eq!(server.next_line(), None);
+
+    registry.start(&[1]);
+    assert_eq!(server.line(), format!("a is registered at {address}"));
+    let view = registry.json(&["resolve", "catalog"]);
+    assert_eq!(view["instances"][0]["id"], "a", "{view:#}");
 }
 
 /// A running `trimtab demo --stay`. Release v1 has all calls. v2 works. v3 fails 20% of its calls.

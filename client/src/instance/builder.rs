@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, ToSocketAddrs};
+use tokio::sync::watch;
 
 use crate::client_inner::ClientInner;
 use crate::environment::{self, setting};
@@ -242,6 +243,7 @@ impl InstanceBuilder {
             local_addr,
             incoming: Incoming::new(listener, tls),
             registration,
+            is_registered: watch::Sender::new(false),
             warm_up: self.warm_up,
             signal: self.signal,
             drain_timeout: self.drain_timeout,

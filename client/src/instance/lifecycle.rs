@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tower::BoxError;
@@ -38,6 +39,8 @@ pub struct Instance {
     pub(super) incoming: Incoming,
     /// The registration, which has no lease yet. `None`: another program registers this process.
     pub(super) registration: Option<Registration>,
+    /// Becomes `true` when the registry accepts the first registration.
+    pub(super) is_registered: watch::Sender<bool>,
     pub(super) warm_up: Option<BoxFuture<'static, ()>>,
     /// The future that stops the instance. `None`: SIGTERM and Ctrl-C stop it.
     pub(super) signal: Option<BoxFuture<'static, ()>>,
@@ -60,6 +63,21 @@ impl Instance {
     /// The address of the listener.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
+    }
+
+    /// Returns a future that ends with `true` when the registry has accepted the instance.
+    ///
+    /// [`serve`](Self::serve) registers in the background, so an open port does not mean that
+    /// callers can find the instance. Await this future beside `serve`, for example to tell a
+    /// process manager that the start is complete. It has no time limit, and does not wait for
+    /// [`ready_after`](crate::InstanceBuilder::ready_after).
+    ///
+    /// It ends with `false` if the instance ends without a registration. If the instance does not
+    /// [`register`](crate::InstanceBuilder::register) itself, that is known at once.
+    pub fn registered(&self) -> impl Future<Output = bool> + Send + use<> {
+        let registers = self.registration.is_some();
+        let mut is_registered = self.is_registered.subscribe();
+        async move { registers && is_registered.wait_for(|value| *value).await.is_ok() }
     }
 
     /// Runs a server until SIGTERM, Ctrl-C, or the teardown of its group.
@@ -145,8 +163,14 @@ impl Instance {
             // The instance is also drained if its server ends by itself.
             let stop = server_ended.run_until_cancelled(signal).map(drop);
             let registration = self.registration.as_ref();
-            let result =
-                run_until_drained(registration, self.warm_up, stop, self.drain_timeout).await;
+            let result = run_until_drained(
+                registration,
+                self.is_registered,
+                self.warm_up,
+                stop,
+                self.drain_timeout,
+            )
+            .await;
             let _ = timeout(LAST_REQUESTS, connections.open.wait()).await;
             drained.cancel();
             result
@@ -173,6 +197,7 @@ impl fmt::Debug for Instance {
 /// Registers the instance and warms it up. After `stop` or a teardown, it drains the instance.
 async fn run_until_drained(
     registration: Option<&Registration>,
+    is_registered: watch::Sender<bool>,
     warm_up: Option<BoxFuture<'static, ()>>,
     stop: impl Future<Output = ()>,
     drain_timeout: Duration,
@@ -189,7 +214,13 @@ async fn run_until_drained(
         }
         pending().await
     };
-    let mut registering = pin!(registration.register_within(NO_LIMIT).fuse());
+    let registering = async {
+        registration.register_within(NO_LIMIT).await?;
+        is_registered.send_replace(true);
+        Ok(())
+    };
+
+    let mut registering = pin!(registering.fuse());
     tokio::select! {
         Err(refusal) = &mut registering => return Err(refusal),
         () = becoming_ready => {}

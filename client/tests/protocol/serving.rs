@@ -10,7 +10,7 @@ use axum::routing::any;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Barrier, oneshot};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use trimtab_client::{Client, Error, InstanceBuilder};
@@ -22,6 +22,7 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 pub struct Running {
     pub address: SocketAddr,
     pub task: JoinHandle<Result<(), Error>>,
+    registered: JoinHandle<bool>,
     signal: oneshot::Sender<()>,
 }
 
@@ -33,6 +34,7 @@ impl Running {
         let app = app.into_make_service_with_connect_info::<trimtab_client::incoming::Caller>();
         Self {
             address: instance.local_addr(),
+            registered: tokio::spawn(instance.registered()),
             task: tokio::spawn(
                 instance.serve(|incoming, stop| {
                     axum::serve(incoming, app).with_graceful_shutdown(stop)
@@ -59,7 +61,7 @@ impl Running {
     }
 }
 
-async fn ended(task: JoinHandle<Result<(), Error>>) -> Result<(), Error> {
+async fn ended<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
     timeout(WAIT_TIMEOUT, task).await.unwrap().unwrap()
 }
 
@@ -135,9 +137,11 @@ async fn instance_serves_without_the_registry_and_registers_when_it_returns() {
 
     let running = Running::start(prices(&client), hello()).await;
     running.assert_serves().await;
+    assert!(!running.registered.is_finished());
 
     registry.restart().await.unwrap();
-    until_status(&registry, InstanceStatus::Ready).await;
+    assert!(ended(running.registered).await);
+    assert_eq!(status(&registry.clients()), Some(InstanceStatus::Ready));
 }
 
 #[tokio::test]
@@ -199,6 +203,7 @@ async fn only_the_refusal_of_the_first_registration_stops_the_instance() {
         ended(newcomer.task).await.unwrap_err().to_string(),
         "not today"
     );
+    assert!(!ended(newcomer.registered).await);
 
     registry.refuse_registrations(None);
     until_status(&registry, InstanceStatus::Ready).await;
@@ -223,9 +228,10 @@ async fn warm_up_that_ends_without_the_registry_still_makes_the_instance_ready()
 #[tokio::test]
 async fn instance_that_another_program_registers_needs_no_group() {
     let (registry, client) = start().await;
-    let running = Running::start(client.instance("prices").register(false), hello()).await;
+    let mut running = Running::start(client.instance("prices").register(false), hello()).await;
     running.assert_serves().await;
     assert_eq!(registry.clients().registrations, []);
+    assert!(!ended(&mut running.registered).await);
     running.stop().await;
 }
 

@@ -154,17 +154,23 @@ async fn serve(
         .shutdown_on(stopping.cancelled_owned())
         .bind(args.listen)
         .await?;
-    writeln!(
-        io::stdout(),
-        "{} listens at {}",
-        args.id,
-        instance.local_addr()
-    )?;
 
-    instance
-        .serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop))
-        .await?;
-    Ok(())
+    // A program that reads this line may move calls to the group at once, so the line must wait
+    // until the registry knows the instance.
+    let address = instance.local_addr();
+    let registered = instance.registered();
+    let printing = async {
+        if registered.await {
+            writeln!(io::stdout(), "{} is registered at {address}", args.id)?;
+        }
+        io::Result::Ok(())
+    };
+
+    let serving =
+        instance.serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop));
+    let (served, printed) = tokio::join!(serving, printing);
+    served?;
+    Ok(printed?)
 }
 
 /// Imitates a server that does not know Trimtab. The server runs until `stopping` is cancelled, and
