@@ -195,9 +195,10 @@ impl RolloutLedger {
             Move::Return => {
                 let is_control_bad = canaries.any(|canary| !self.has_healthy_controls(canary));
                 let is_healthy = asked.finding.cause == Cause::None;
-                // An outage that begins with a step back looks like its harm.
+                // An outage during a step back looks like the harm of that step back.
+                let has_had_outage = self.outage_until > step.since;
                 ensure(
-                    is_healthy || is_control_bad || self.outage_until > 0,
+                    is_healthy || is_control_bad || has_had_outage,
                     "a healthy control ended a step back",
                 )
             }
@@ -435,9 +436,16 @@ fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Re
 
             // Above the bake, load may be the cause, so the way back begins with a step back.
             let is_above_bake = old.step > Some(old.plan.bake_step());
+            // A rollback to a control that has shrunk is first tried with a step back.
+            let has_shrunk_control = old.canaries.iter().any(|canary| {
+                let service = registry.service(&canary.service);
+                service.is_none_or(|service| service.check_control(canary).is_err())
+            });
+            let needs_step_back = is_above_bake || has_shrunk_control;
+
             let has_obstacle = registry.check_roll_back(old).is_err()
                 || (is_above_bake && registry.check_step_back(old).is_err())
-                || checkpoint.is_way_back_broken;
+                || (needs_step_back && checkpoint.is_way_back_broken);
             ensure(!is_canary_worse || has_obstacle, "a worse canary is held")
         }
         _ => Ok(()),
