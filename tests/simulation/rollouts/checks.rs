@@ -130,9 +130,10 @@ impl RolloutLedger {
                     registry.check_next_step(rollout).is_err()
                 }
                 _ => {
+                    let checkpoint = RolloutCheckpoint::decode(rollout.checkpoint.clone());
                     !is_comparable
                         || self.outage_until > 0
-                        || registry.check_roll_back(rollout).is_err()
+                        || is_way_back_blocked(registry, rollout, &checkpoint.unwrap_or_default())
                 }
             };
             rollout.state == State::Held && may_stay
@@ -434,22 +435,31 @@ fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Re
                 "a suspected canary is held above its first step",
             )?;
 
-            // Above the bake, load may be the cause, so the way back begins with a step back.
-            let is_above_bake = old.step > Some(old.plan.bake_step());
-            // A rollback to a control that has shrunk is first tried with a step back.
-            let has_shrunk_control = old.canaries.iter().any(|canary| {
-                let service = registry.service(&canary.service);
-                service.is_none_or(|service| service.check_control(canary).is_err())
-            });
-            let needs_step_back = is_above_bake || has_shrunk_control;
-
-            let has_obstacle = registry.check_roll_back(old).is_err()
-                || (is_above_bake && registry.check_step_back(old).is_err())
-                || (needs_step_back && checkpoint.is_way_back_broken);
+            let has_obstacle = is_way_back_blocked(registry, old, &checkpoint);
             ensure(!is_canary_worse || has_obstacle, "a worse canary is held")
         }
         _ => Ok(()),
     }
+}
+
+/// Whether a documented obstacle keeps the rollout from taking calls away from a worse canary.
+fn is_way_back_blocked(
+    registry: &Registry,
+    rollout: &Rollout,
+    checkpoint: &RolloutCheckpoint,
+) -> bool {
+    // Above the bake, load may be the cause, so the way back begins with a step back.
+    let is_above_bake = rollout.step > Some(rollout.plan.bake_step());
+    // A rollback to a control that has shrunk is first tried with a step back.
+    let has_shrunk_control = rollout.canaries.iter().any(|canary| {
+        let service = registry.service(&canary.service);
+        service.is_none_or(|service| service.check_control(canary).is_err())
+    });
+    let needs_step_back = is_above_bake || has_shrunk_control;
+
+    registry.check_roll_back(rollout).is_err()
+        || (is_above_bake && registry.check_step_back(rollout).is_err())
+        || (needs_step_back && checkpoint.is_way_back_broken)
 }
 
 /// The minimum time of the current step, as `RolloutPlan` documents it.
