@@ -329,6 +329,10 @@ impl Host {
 
     /// Looks for expired leases after `elapsed` of real time.
     pub(crate) fn check_leases(&mut self, elapsed: Duration) -> Result<(), FatalError> {
+        if self.serving() != Serving::Yes {
+            self.observer.lessor().inner.on_not_serving();
+        }
+
         let last = self.replica().last_index();
         let proposed = self.observer.lessor().check_leases(elapsed, last);
         let Some(command) = proposed else {

@@ -69,6 +69,17 @@ impl Lessor {
         }
     }
 
+    /// Must be called before each check while this replica cannot serve, and so refuses keepalives.
+    ///
+    /// Usually another replica leads by then. But if this replica remains the leader, it does not
+    /// know which instances have sent keepalives. So each lease gets a whole TTL, as from a new
+    /// leader.
+    pub fn on_not_serving(&mut self) {
+        if let Some(term) = self.leading {
+            self.leases.lead(self.clock.now(), term);
+        }
+    }
+
     /// Renews leases whose keepalives came through replica `via`. Returns the unknown ones, or
     /// `None` if this replica does not lead.
     ///

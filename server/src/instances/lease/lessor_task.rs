@@ -128,6 +128,10 @@ impl LessorTask {
             let elapsed = last.elapsed();
             last = Instant::now();
 
+            if !handle.can_serve() {
+                self.lock().on_not_serving();
+            }
+
             let (proposed, mut mass_expiries) = {
                 let mut lessor = self.lock();
                 let proposed = lessor.propose(elapsed);

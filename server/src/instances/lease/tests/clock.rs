@@ -24,6 +24,32 @@ fn repeated_role_change_of_one_term_grants_one_ttl() {
 }
 
 #[test]
+fn leader_that_has_refused_keepalives_grants_one_ttl() {
+    let mut leader = Leader::new();
+    leader.register_many("catalog", 2);
+    let (mut judge, mut registry) = in_office(&leader, LeaseSettings::default());
+    for _ in 0..140 {
+        step(&mut judge, &mut registry);
+    }
+    assert_eq!(judge.counts(), (2, 2));
+
+    // The leases would end in the first second of these two.
+    for _ in 0..20 {
+        judge.on_not_serving();
+        step(&mut judge, &mut registry);
+    }
+    for _ in 0..145 {
+        step(&mut judge, &mut registry);
+    }
+    assert_eq!(judge.counts(), (2, 2));
+
+    for _ in 0..7 {
+        step(&mut judge, &mut registry);
+    }
+    assert_eq!(judge.counts(), (0, 0));
+}
+
+#[test]
 fn ten_thousand_simultaneous_expiries_take_half_a_second() {
     let mut leader = Leader::new();
     leader.register_many("catalog", 10_000);
