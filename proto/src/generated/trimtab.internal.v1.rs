@@ -3,6 +3,8 @@
 pub struct RolloutCheckpoint {
     #[prost(uint32, optional, tag = "1")]
     pub step: ::core::option::Option<u32>,
+    #[prost(uint64, tag = "20")]
+    pub step_started_at_ms: u64,
     #[prost(uint32, tag = "2")]
     pub intervals: u32,
     #[prost(uint32, tag = "3")]

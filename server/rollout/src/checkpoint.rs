@@ -31,6 +31,13 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
     RolloutCheckpoint::decode(rollout.checkpoint.clone()).unwrap_or_default()
 }
 
+/// Whether a checkpoint is about the current step of its rollout. A rollout can leave a step and
+/// return to it between two checkpoints, so the index of the step is not enough.
+pub fn is_of_current_step(checkpoint: &RolloutCheckpoint, rollout: &Rollout) -> bool {
+    checkpoint.step == rollout.position()
+        && checkpoint.step_started_at_ms == rollout.step_started_at_ms
+}
+
 /// Whether a rollout would notice that a whole service gets worse. That needs a baseline.
 pub fn watches_service(checkpoint: &RolloutCheckpoint) -> bool {
     // The verdict of a step is empty until its first interval has ended, and would then look as if

@@ -18,7 +18,7 @@ use trimtab_registry::state::Registry;
 
 use crate::analysis::{Analysis, Moment};
 use crate::assessment::Classification;
-use crate::checkpoint::{finding_to_wire, stored_checkpoint, unjudged_service};
+use crate::checkpoint::{finding_to_wire, is_of_current_step, stored_checkpoint, unjudged_service};
 use crate::metrics::ScrapeTarget;
 use crate::moves::Dependency;
 use crate::moves::{self, Action, Decided, Situation};
@@ -87,12 +87,13 @@ impl Judge {
         let Some(index) = rollout.position() else {
             return false;
         };
-        if self.state.step == Some(index) {
+        if is_of_current_step(&self.state, rollout) {
             return false;
         }
 
         let state = &mut self.state;
         state.step = Some(index);
+        state.step_started_at_ms = rollout.step_started_at_ms;
         state.highest_step = state.highest_step.max(index);
         state.elapsed_intervals = 0;
         state.waited_intervals = 0;

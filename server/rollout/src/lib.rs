@@ -27,7 +27,7 @@ mod statistics;
 mod step;
 mod warm_up;
 
-pub use checkpoint::{cause_to_wire, stored_checkpoint, watches_service};
+pub use checkpoint::{cause_to_wire, is_of_current_step, stored_checkpoint, watches_service};
 pub use controller::{Controller, Decision, TICK};
 pub use judge::Judge;
 pub use metrics::ScrapeTarget;

@@ -7,7 +7,9 @@ use trimtab_proto::v1::{self, RolloutTarget};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rollout::{Canary, Cause, Rollout, State};
 use trimtab_registry::state::Registry;
-use trimtab_rollout::{Step, cause_to_wire, interval, short_interval_warning, stored_checkpoint};
+use trimtab_rollout::{
+    Step, cause_to_wire, interval, is_of_current_step, short_interval_warning, stored_checkpoint,
+};
 
 use crate::convert;
 
@@ -100,7 +102,7 @@ fn shown_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> Ro
 
     // An operator's end stores no checkpoint, so the values could be a minute old.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
-    let is_of_other_step = checkpoint.step != rollout.position();
+    let is_of_other_step = !is_of_current_step(&checkpoint, rollout);
     if is_of_other_step || (is_ended_by_operator && rollout.state != State::Done) {
         checkpoint.intervals = 0;
         checkpoint.elapsed_intervals = 0;

@@ -48,6 +48,31 @@ fn release_that_overloads_a_shared_database_is_held_at_its_first_step_whichever_
 }
 
 #[test]
+fn step_begins_again_although_the_leader_has_not_seen_the_step_back() {
+    for has_new_leader in [false, true] {
+        let mut world = World::small(3, HEALTHY);
+        world.run_to("progressing at 5000");
+        world.run(120);
+        world.shared_failures = |_| 0.05;
+        world.run_to("progressing at 100");
+
+        // An operator promotes the rollout to its bake before the leader looks at it again.
+        world.shared_failures = |_| 0.0;
+        for _ in 0..world.log.rollout().plan.bake_step() {
+            world.log.steer(Action::Promote);
+        }
+        assert_eq!(world.stage(), "progressing at 5000");
+        if has_new_leader {
+            world.elect();
+        }
+
+        let seconds = world.run_to_next_stage();
+        assert_eq!(world.stage(), "progressing at 9000");
+        assert!(seconds >= Plan::default().bake_seconds, "{seconds} s");
+    }
+}
+
+#[test]
 fn release_that_breaks_its_control_goes_on_and_people_are_told_once() {
     let mut world = World::small(3, HEALTHY);
     world.run_to("progressing at 2500");
