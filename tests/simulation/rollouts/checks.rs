@@ -104,14 +104,24 @@ impl RolloutLedger {
         }
     }
 
-    /// Whether the callers of replicas that lag have kept a tenth of its calls from the canary in
-    /// this step. The judge cannot tell that from calls that hang, so it may suspect the canary.
+    /// Whether the callers of replicas that lag have kept many calls from the canary in this step.
+    /// The judge cannot tell that from calls that hang, so it may suspect the canary.
+    ///
+    /// The judge compares the ratio of the canary's calls to those of its controls. So "many" is a
+    /// tenth of the smaller share, which is that of the controls above 50%.
     fn misses_calls(&self, canary: &Canary, step: &CurrentStep) -> bool {
-        let release = release(canary, &canary.group);
-        let [now, before] = [&self.calls, &step.calls_before]
-            .map(|calls| calls.get(&release).copied().unwrap_or_default());
-        let (served, missed) = (now.all - before.all, now.missed - before.missed);
-        10 * missed > served + missed
+        let in_step = |group, count: fn(&Made) -> u64| {
+            let release = release(canary, group);
+            let before = step.calls_before.get(&release).map_or(0, count);
+            self.calls.get(&release).map_or(0, count) - before
+        };
+        let served = |group| in_step(group, |made| made.all);
+
+        let missed = in_step(&canary.group, |made| made.missed);
+        let canary_share = served(&canary.group) + missed;
+        let served_by_controls: u64 = canary.controls.iter().map(served).sum();
+        let control_share = served_by_controls.saturating_sub(missed);
+        10 * missed > canary_share.min(control_share)
     }
 
     /// Records the term in which a leader decided on a move.
