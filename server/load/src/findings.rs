@@ -302,6 +302,7 @@ impl Evidence<'_> {
             is_long: false,
             is_settled: self.is_settled,
             before_switch: self.long.before_switch.as_ref(),
+            alone: &self.long.alone,
         }
     }
 

@@ -14,6 +14,7 @@ use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
 use crate::load::{Called, Load};
+use crate::outliers::alone::{Alone, AloneAges};
 use crate::rate::{FAILED_MIN, FAULTS_ALARM, Fault, Rate, misses_share};
 use crate::service_load::ServiceLoad;
 
@@ -38,6 +39,8 @@ const AFTER_SWITCH_MS: u64 = 30_000;
 pub struct LastMinutes {
     /// The slices of each service, the oldest first.
     slices: HashMap<String, VecDeque<Slice>>,
+    /// The instances of each service that had faults while no other one had calls.
+    alone: HashMap<String, Alone>,
     /// The last switch of each service, while it is watched.
     switches: HashMap<String, Switch>,
 }
@@ -73,6 +76,7 @@ pub struct LongWindows {
     pub(crate) since_change: Option<Vec<Window>>,
     pub(crate) before_switch: Option<BeforeSwitch>,
     pub(crate) around_switch: Option<AroundSwitch>,
+    pub(crate) alone: AloneAges,
 }
 
 #[derive(Debug)]
@@ -118,6 +122,9 @@ impl LastMinutes {
             switch.add(period_ms.end, load);
         }
 
+        let alone = self.alone.entry(service.to_owned()).or_default();
+        alone.add(period_ms.end, load);
+
         let slices = self.slices.entry(service.to_owned()).or_default();
         match slices.back_mut() {
             Some(last) if period_ms.end <= last.time_ms.start + SLICE_MS => {
@@ -141,6 +148,10 @@ impl LastMinutes {
         self.slices.retain(|_, slices| {
             slices.retain(|slice| kept_ms.contains(&slice.time_ms.end));
             !slices.is_empty()
+        });
+        self.alone.retain(|service, alone| {
+            alone.expire(&kept_ms);
+            self.slices.contains_key(service)
         });
     }
 
@@ -189,11 +200,13 @@ impl LastMinutes {
             .switches
             .get(name)
             .filter(|switch| change.is_some_and(|change| change.revision == switch.revision));
+        let alone = self.alone.get(name).map(|alone| alone.ages(now_ms));
         LongWindows {
             all: windows(slices, slices.len(), now_ms),
             since_change: (comparable < slices.len()).then(|| windows(slices, comparable, now_ms)),
             before_switch: switch.and_then(|switch| switch.before.clone()),
             around_switch: switch.and_then(|switch| switch.around),
+            alone: alone.unwrap_or_default(),
         }
     }
 }

@@ -12,7 +12,7 @@ pub mod history;
 pub mod last_minutes;
 pub mod load;
 pub mod methods;
-pub mod outliers;
+mod outliers;
 pub mod poll;
 pub mod rate;
 pub mod samples;

@@ -2,7 +2,10 @@
 //!
 //! An instance is an *outlier* if it is among the worst tenth of its group, its rate of faults
 //! is far above that of the next worst instance, and the calls of all the others exclude chance.
-//! An instance without calls is not compared, because callers may have ejected it.
+//! An instance without calls is not compared, because callers may have ejected it. An instance that
+//! had faults while no other one had calls is no outlier: see [`alone`].
+
+pub(crate) mod alone;
 
 use std::collections::BTreeMap;
 
@@ -16,33 +19,33 @@ use crate::service_load::ServiceLoad;
 
 /// Callers may not name the instances of successful calls. An instance without named calls can
 /// then be a healthy one, or an ejected one. Callers eject at most half of the instances by
-/// default, so the next worst instance has had calls only if there are at least so many.
-const UNNAMED_INSTANCES_MIN: usize = 3;
+/// default, so another instance has had calls only if at least so many others are ready.
+const UNNAMED_OTHERS_MIN: usize = 2;
 
 /// The outliers of a service, for one kind of fault.
 #[derive(Debug)]
-pub struct Diagnosis<'a> {
+pub(crate) struct Diagnosis<'a> {
     /// The kind of fault.
-    pub fault: Fault,
+    pub(crate) fault: Fault,
     /// The outliers of all groups.
-    pub outliers: Vec<Outlier<'a>>,
+    pub(crate) outliers: Vec<Outlier<'a>>,
     /// The faults that still count against each group that has an outlier.
     not_of_outliers: BTreeMap<&'a GroupName, u64>,
 }
 
 /// An instance with far more faults than the others of its group.
 #[derive(Debug)]
-pub struct Outlier<'a> {
+pub(crate) struct Outlier<'a> {
     /// The group of the instance.
-    pub group: &'a GroupName,
+    pub(crate) group: &'a GroupName,
     /// The id of the instance.
-    pub id: InstanceId,
+    pub(crate) id: InstanceId,
     /// The faults of the instance.
-    pub faults: u64,
+    pub(crate) faults: u64,
     /// The faults of all instances of the group.
-    pub faults_of_group: u64,
+    pub(crate) faults_of_group: u64,
     /// The probability that an instance which equals the others would look so bad, from 0 to 1.
-    pub chance: f64,
+    pub(crate) chance: f64,
 }
 
 /// An outlier within one release.
@@ -55,8 +58,14 @@ struct OutlierRates {
 }
 
 impl<'a> Diagnosis<'a> {
-    /// Finds the outliers.
-    pub fn new(view: &'a ServiceView, load: &'a ServiceLoad, fault: Fault) -> Diagnosis<'a> {
+    /// Finds the outliers. `was_alone` says whether an instance had faults in the time of `load`
+    /// while it was the only one of its group with calls.
+    pub(crate) fn new(
+        view: &'a ServiceView,
+        load: &'a ServiceLoad,
+        fault: Fault,
+        was_alone: impl Fn(&InstanceId) -> bool,
+    ) -> Diagnosis<'a> {
         let mut outliers = Vec::new();
         let mut not_of_outliers = BTreeMap::new();
         for (group, reported) in &load.instances {
@@ -86,6 +95,9 @@ impl<'a> Diagnosis<'a> {
                     next_worst,
                     chance,
                 } = outlier;
+                if was_alone(&id) {
+                    continue;
+                }
 
                 // The faults that the instance would have had at the rate of the next worst one
                 // still count against the release.
@@ -113,7 +125,7 @@ impl<'a> Diagnosis<'a> {
     ///
     /// This limits the faults instead of subtracting those of the outliers. So a false
     /// report about an instance cannot hide the faults that another caller reports.
-    pub fn rate(&self, group: &GroupName, load: &Load) -> Rate {
+    pub(crate) fn rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.fault.rate(load);
         let limit = self.not_of_outliers.get(group).copied().unwrap_or(u64::MAX);
         Rate {
@@ -123,7 +135,7 @@ impl<'a> Diagnosis<'a> {
     }
 
     /// The best of the `others` with clearly fewer faults than `group`, and its rate.
-    pub fn clearly_better<'l>(
+    pub(crate) fn clearly_better<'l>(
         &self,
         (group, load): (&GroupName, &Load),
         others: impl Iterator<Item = (&'l GroupName, &'l Load)>,
@@ -136,8 +148,7 @@ impl<'a> Diagnosis<'a> {
 /// The `calls` to a release whose instance is not named, if they are most of its successes. The
 /// reports of a group and of its instances can arrive at different times, so a few calls are often
 /// unnamed.
-fn unnamed_calls(reported: &BTreeMap<InstanceId, Rate>, calls: u64) -> f64 {
-    let named: Rate = reported.values().copied().sum();
+fn unnamed_calls(named: Rate, calls: u64) -> f64 {
     let unnamed = calls.saturating_sub(named.calls) as f64;
     let successes = calls.saturating_sub(named.faults) as f64;
     if unnamed > successes / 2.0 {
@@ -169,11 +180,7 @@ fn find(
         }
     }
 
-    let unnamed = unnamed_calls(reported, calls);
-    if unnamed > 0.0 && capacities.len() < UNNAMED_INSTANCES_MIN {
-        return Vec::new();
-    }
-
+    let unnamed = unnamed_calls(reported.values().copied().sum(), calls);
     let total: f64 = capacities.values().copied().map(f64::from).sum();
     let rates = capacities.into_iter().map(|(id, capacity)| {
         let calls = (unnamed * f64::from(capacity) / total).round() as u64;
@@ -191,6 +198,13 @@ fn find(
     let Some(&(_, next_worst)) = others.first() else {
         return Vec::new();
     };
+
+    let ready_others = instances.iter().filter(|instance| {
+        instance.status() == Status::Ready && worst.iter().all(|(id, _)| *id != instance.id())
+    });
+    if unnamed > 0.0 && ready_others.take(UNNAMED_OTHERS_MIN).count() < UNNAMED_OTHERS_MIN {
+        return Vec::new();
+    }
 
     let others: Rate = others.iter().map(|(_, rate)| *rate).sum();
     let outliers = worst.iter().filter(|(_, rate)| {

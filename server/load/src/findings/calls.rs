@@ -10,7 +10,9 @@ use trimtab_registry::view::ServiceView;
 
 use crate::last_minutes::BeforeSwitch;
 use crate::load::{Called, Load};
-use crate::rate::Rate;
+use crate::outliers::Diagnosis;
+use crate::outliers::alone::AloneAges;
+use crate::rate::{Fault, Rate};
 use crate::service_load::ServiceLoad;
 
 /// The releases that can have a finding, and those that they are compared with.
@@ -32,6 +34,7 @@ pub(super) struct Calls<'a> {
     pub(super) is_long: bool,
     pub(super) is_settled: bool,
     pub(super) before_switch: Option<&'a BeforeSwitch>,
+    pub(super) alone: &'a AloneAges,
 }
 
 /// The requests to the whole service.
@@ -81,6 +84,13 @@ impl<'a> Calls<'a> {
         let named = self.scope.compared_with.as_ref();
         self.groups().filter(move |(other, _)| {
             *other != group && named.is_none_or(|named| named.contains(other))
+        })
+    }
+
+    /// The outliers of this window.
+    pub(super) fn diagnosis(&self, fault: Fault) -> Diagnosis<'a> {
+        Diagnosis::new(self.view, self.service, fault, |id| {
+            self.alone.get(id).is_some_and(|age| *age < self.length)
         })
     }
 

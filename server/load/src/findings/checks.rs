@@ -39,7 +39,7 @@ impl Calls<'_> {
     pub(super) fn comparisons(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for fault in Fault::ALL {
-            let diagnosis = Diagnosis::new(self.view, self.service, fault);
+            let diagnosis = self.diagnosis(fault);
             findings.extend(self.by_identity(fault, |calls| {
                 calls
                     .judged()

@@ -44,7 +44,7 @@ impl Calls<'_> {
         match subject {
             Subject::Service => self.failed_requests(),
             Subject::Faults(group, fault) => {
-                let diagnosis = Diagnosis::new(self.view, self.service, *fault);
+                let diagnosis = self.diagnosis(*fault);
                 Excess {
                     rate: diagnosis.rate(group, &self.load_of(group)),
                     threshold: self
@@ -175,7 +175,7 @@ impl Calls<'_> {
         let (better, suspect) = match &subject {
             Subject::Service | Subject::Instance(..) => (None, None),
             Subject::Faults(group, fault) => {
-                let diagnosis = Diagnosis::new(self.view, self.service, *fault);
+                let diagnosis = self.diagnosis(*fault);
                 let better = self.fewest_faults(group, &diagnosis);
                 (better.map(|(other, _)| other), Some(group.clone()))
             }

@@ -167,6 +167,58 @@ fn one_faulty_instance_does_not_count_against_its_release() {
     }
 }
 
+/// A release in an outage, in which callers have ejected all instances but one.
+fn failing_on_last_instance(fails: f64) -> Release {
+    Release {
+        instances_in_use: 1,
+        ..failing(fails)
+    }
+}
+
+#[test]
+fn instance_that_remains_in_an_outage_is_not_named() {
+    for calls_per_second in [0.5, 5.0, 100.0] {
+        for (seed, fails) in (0..SEEDS).zip([0.3, 1.0].into_iter().cycle()) {
+            let mut service = with_share(calls_per_second, 0, HEALTHY, seed);
+            service.v1 = failing_on_last_instance(fails);
+            service.assert_raises(Kind::ServiceFails, 5 * MINUTE);
+
+            // The ejected instances return just after the outage, and have only successes.
+            service.v1 = HEALTHY;
+            service.run(12 * MINUTE);
+            let pages = service.pages_of(Kind::InstanceFails);
+            assert_eq!(pages, 0, "{:?}", service.pages);
+        }
+    }
+}
+
+#[test]
+fn ejections_in_one_release_do_not_blame_the_other_for_a_shared_outage() {
+    for seed in 0..SEEDS {
+        let mut service = with_share(20.0, 50, HEALTHY, seed);
+        service.run(10 * MINUTE);
+
+        service.v1 = failing_on_last_instance(0.3);
+        service.v2 = failing(0.3);
+        service.run(5 * MINUTE);
+        assert_eq!(service.raised(), [Kind::ServiceFails]);
+        assert_eq!(service.pages.len(), 1, "{:?}", service.pages);
+    }
+}
+
+#[test]
+fn faulty_instance_is_named_once_others_get_calls_beside_it() {
+    let mut service = with_share(20.0, 0, HEALTHY, 0);
+    service.v1 = failing_on_last_instance(1.0);
+    service.run(2 * MINUTE);
+
+    service.v1 = Release {
+        has_dead_instance: true,
+        ..HEALTHY
+    };
+    service.assert_raises(Kind::InstanceFails, 20);
+}
+
 #[test]
 fn outage_before_a_canary_does_not_count_against_the_old_release() {
     let mut service = with_share(2.0, 0, HEALTHY, 0);

@@ -39,6 +39,8 @@ pub(crate) struct Release {
     pub(crate) latency_ms: f64,
     /// Whether its first instance fails all calls.
     pub(crate) has_dead_instance: bool,
+    /// The number of instances that callers use. They have ejected the others.
+    pub(crate) instances_in_use: u64,
 }
 
 pub(crate) const HEALTHY: Release = Release {
@@ -46,6 +48,7 @@ pub(crate) const HEALTHY: Release = Release {
     client_errors: 0.0,
     latency_ms: 20.0,
     has_dead_instance: false,
+    instances_in_use: INSTANCES,
 };
 
 pub(crate) struct Service {
@@ -219,11 +222,12 @@ impl Service {
                 .unwrap()
                 .weight(&group(name));
             let expected = self.calls_per_second * PERIOD as f64 * f64::from(weight) / 1e4;
+            let of_instance = expected / release.instances_in_use as f64;
 
-            for number in 0..INSTANCES {
+            for number in 0..release.instances_in_use {
                 let is_dead = release.has_dead_instance && number == 0;
                 let fails = if is_dead { 1.0 } else { release.fails };
-                let load = self.calls(expected / INSTANCES as f64, Release { fails, ..release });
+                let load = self.calls(of_instance, Release { fails, ..release });
                 add(&mut period, &group(name), &format!("{name}-{number}"), load);
             }
         }

@@ -270,6 +270,20 @@ fn instance_without_calls_does_not_make_the_other_one_an_outlier() {
     assert_eq!(kinds, [AlarmKind::CallsFail]);
 }
 
+/// As above, but a third instance had a failure before it was removed.
+#[test]
+fn removed_instance_does_not_make_another_one_an_outlier() {
+    let group = GroupName::parse("v41").expect("valid");
+    let mut service = observed(&[("", &[(Some(group.clone()), load(600, 181))].into())]);
+    let instances = [("v41-0", load(180, 180)), ("removed", load(1, 1))]
+        .map(|(id, load)| (InstanceId::parse(id).expect("valid"), load));
+    service.instances.insert(group, instances.into());
+
+    let alarms = alarms_of(&Catalog::with(&[("v41", 2)]).view(), &service);
+    let kinds: Vec<_> = alarms.iter().map(Alarm::kind).collect();
+    assert_eq!(kinds, [AlarmKind::CallsFail]);
+}
+
 #[test]
 fn bad_release_is_hidden_neither_by_a_faulty_instance_nor_by_a_false_report() {
     let bad = [("v44-0", 20), ("v44-1", 16), ("v44-2", 24)];
