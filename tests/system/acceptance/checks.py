@@ -218,10 +218,11 @@ def by_hand(stage):
     stage.serve(NEW, instances=1, name="first")
     stage.call()
     take_back_in("starting", "--steps 50%")
+    # One instance is too few for the second step, and the short bake limits the wait for more.
+    take_back_in("held", "--steps 1%,50% --step-time 1s --bake 2s")
     stage.serve(NEW, instances=9)
     take_back_in("progressing", "")
     take_back_in("paused", "", "pause")
-    take_back_in("held", "--steps 1% --step-time 1s --bake 2s")
     take_back_in("done", "", "promote --all")
     require(stage.failed == 0, "calls failed")
 
