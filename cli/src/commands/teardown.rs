@@ -10,6 +10,7 @@ use trimtab_admin::change::{ChangeOptions, Teardown};
 use trimtab_client::Error;
 use trimtab_proto::eureka;
 use trimtab_proto::v1::{GroupState, InstanceDetail, TeardownResponse};
+use trimtab_registry::plural::counted;
 
 use crate::args::{ChangeArgs, duration, positive_duration};
 use crate::change;
@@ -214,10 +215,10 @@ async fn for_retirement(
         }
 
         context.output.progress(&format!(
-            "{} of {} still there, {} calls in flight, after {}",
-            instances(remaining.len()),
+            "{} of {} still there, {} in flight, after {}",
+            counted(remaining.len(), "instance"),
             args.group,
-            format_count(in_flight),
+            counted(format_count(in_flight), "call"),
             format_duration(sent.elapsed())
         ));
         sleep(POLL_INTERVAL.min(time_left())).await;
@@ -244,7 +245,7 @@ impl Retirement {
         if !self.remaining.is_empty() {
             context.output.note(&remaining_table(&self.remaining));
         }
-        let remaining = instances(self.remaining.len());
+        let remaining = counted(self.remaining.len(), "instance");
         let message = format!("{remaining} of {} still there after {elapsed}", args.group);
         Err(CliError::new(ExitCode::WaitTimeout, message)
             .hint("they continue to drain. Wait longer with --timeout")
@@ -304,7 +305,7 @@ fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
     };
     let stopped = match outcome.instances {
         0 => String::new(),
-        count => format!(": {} {verb} to stop", instances(count as usize)),
+        count => format!(": {} {verb} to stop", counted(count, "instance")),
     };
     let state = if outcome.dry_run {
         "can be torn down"
@@ -315,13 +316,6 @@ fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
         "{} of {} {state}{stopped}, revision {}\n",
         args.group, args.service, outcome.revision
     )
-}
-
-fn instances(number: usize) -> String {
-    match number {
-        1 => "1 instance".to_owned(),
-        number => format!("{number} instances"),
-    }
 }
 
 fn remaining_table(remaining: &[InstanceDetail]) -> String {

@@ -9,6 +9,7 @@ mod apply;
 pub mod encoding;
 mod guards;
 mod model;
+pub mod plural;
 
 pub use apply::rebase_revisions;
 pub use encoding::snapshot;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use trimtab_load::service_load::ClusterLoad;
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::plural::counted;
 use trimtab_registry::printable::quoted;
 
 use crate::callers::cluster_acks::ClusterAcks;
@@ -83,8 +84,8 @@ impl TeardownCheck<'_> {
             .collect();
         if let Some(caller) = by_name.first() {
             return Err(InUse::ByName(format!(
-                "{} callers use group {group} by its name, {group}.{service}. One is {} on replica {}. Stop them",
-                by_name.len(),
+                "group {group} is used by its name, {group}.{service}, by {}. One is {} on replica {}. Stop these callers",
+                counted(by_name.len(), "caller"),
                 quoted(&caller.name),
                 caller.replica,
             )));
@@ -140,7 +141,6 @@ fn calls_in_flight(callers: &[(&str, u64)]) -> Option<String> {
     let total = callers
         .iter()
         .fold(0, |sum: u64, (_, calls)| sum.saturating_add(*calls));
-    let plural = |number: u64| if number == 1 { "" } else { "s" };
     let named: Vec<String> = callers
         .iter()
         .take(NAMED_MAX)
@@ -152,10 +152,9 @@ fn calls_in_flight(callers: &[(&str, u64)]) -> Option<String> {
     };
 
     Some(format!(
-        "{total} call{} in flight from {} caller{}: {}{more}",
-        plural(total),
-        callers.len(),
-        plural(callers.len() as u64),
+        "{} in flight from {}: {}{more}",
+        counted(total, "call"),
+        counted(callers.len(), "caller"),
         named.join(", "),
     ))
 }

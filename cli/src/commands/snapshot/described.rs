@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
+use trimtab_registry::plural::counted;
 use trimtab_server::raft::backup::data_dir::{Damage, StoppedReplica};
 use trimtab_server::raft::backup::file::SnapshotFile;
 use trimtab_server::raft::backup::summary::summarize;
@@ -204,14 +205,10 @@ impl Described {
 
 /// Formats counts, for example `2 services, 3 groups, 120 instances`.
 pub(super) fn contents(services: u64, groups: u64, instances: u64) -> String {
-    let counted = |number: u64, what: &str| {
-        let plural = if number == 1 { "" } else { "s" };
-        format!("{} {what}{plural}", format_count(number))
-    };
     let parts = [
-        counted(services, "service"),
-        counted(groups, "group"),
-        counted(instances, "instance"),
+        counted(format_count(services), "service"),
+        counted(format_count(groups), "group"),
+        counted(format_count(instances), "instance"),
     ];
     parts.join(", ")
 }

@@ -8,6 +8,7 @@ use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
     DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail,
 };
+use trimtab_registry::plural::counted;
 
 use super::{HIDDEN_AFTER, error_cell, rollout_line};
 use crate::output::format::{author, format_age, format_count, format_duration};
@@ -84,9 +85,9 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
     for group in shown {
         if let Some(within) = group.streams_end_within() {
             let note = format!(
-                "{} is being torn down: its instances are told to stop when its {} calls in flight have ended, in {} at the latest",
+                "{} is being torn down: its instances are told to stop after its {} in flight, in {} at the latest",
                 group.name,
-                format_count(group.in_flight),
+                counted(format_count(group.in_flight), "call"),
                 format_duration(within)
             );
             text.push_str(&wrapped("note:", NOTICE, &note));

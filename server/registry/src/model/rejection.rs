@@ -14,6 +14,7 @@ use crate::model::notice::{NextStep, Verb};
 use crate::model::revision::Revision;
 use crate::model::source::{SourceName, SourceNamespace};
 use crate::model::text::Identity;
+use crate::plural::counted;
 
 pub use crate::model::validation_error::Invalid;
 pub use rollout::RolloutRefusal;
@@ -245,7 +246,7 @@ pub enum Rejection {
 
     /// A service to forget has instances.
     #[error(
-        "service {service} has {instances} instances. Only a service without instances can be forgotten"
+        "service {service} has {}. Only a service without instances can be forgotten", counted(.instances, "instance")
     )]
     InUse {
         /// The service.

@@ -1,6 +1,7 @@
 //! The message with which a rollout ships, or a bake passes.
 
 use trimtab_proto::v1::SignalAnswer;
+use trimtab_registry::plural::counted;
 use trimtab_registry::rollout::Rollout;
 
 use crate::analysis::Analysis;
@@ -111,8 +112,9 @@ pub(super) fn describe_whole_service(services: &[Analysis]) -> String {
             (Some(reason), _) => format!("its calls were NOT judged: {reason}"),
             (None, 0) => "its calls were NOT judged, because none was reported".to_owned(),
             (None, calls) => format!(
-                "the service is within the thresholds of its baseline, after {calls} calls to this \
-                 release. Above 50%, responses and the metrics of instances are not compared"
+                "the service is within the thresholds of its baseline, after {} to this \
+                 release. Above 50%, responses and the metrics of instances are not compared",
+                counted(calls, "call")
             ),
         }
     });

@@ -3,6 +3,7 @@
 use prost::Message;
 use trimtab_load::load::Load;
 use trimtab_proto::v1::MetricUnit;
+use trimtab_registry::plural::counted;
 use trimtab_registry::rollout::{IfNoData, SAFE_SHARE_MAX};
 
 use super::Comparison;
@@ -122,10 +123,10 @@ impl Calls {
         if surplus < -noise {
             self.short_intervals += 1;
             self.shortfall = format!(
-                "{} served {:.0} calls where its share was {:.0}. Its calls may not end or not be \
+                "{} served {} where its share was {:.0}. Its calls may not end or not be \
                  counted, or callers do not reach its instances or use an older route",
                 context.name(),
-                self.served.total,
+                counted(self.served.total.round(), "call"),
                 self.served.calls,
             );
         } else if surplus > noise || self.short_intervals < SETTLING {
@@ -158,8 +159,8 @@ fn silence(context: &Context<'_>) -> Option<Assessment> {
 
     if clock.baseline_calls > 0.0 {
         let message = format!(
-            "callers reported {} calls to {service} in the last {}, where {:.0} are usual",
-            clock.silent_calls,
+            "callers reported {} to {service} in the last {}, where {:.0} are usual",
+            counted(clock.silent_calls, "call"),
             describe_time(plan, clock.silent),
             (clock.baseline_calls * f64::from(clock.silent)).ceil(),
         );
@@ -233,8 +234,9 @@ fn too_few(context: &Context<'_>) -> Option<Assessment> {
         };
     (calls < needed).then(|| {
         let message = format!(
-            "{} had {calls} calls in this step, and needs {needed}",
-            context.name()
+            "{} had {} in this step, and needs {needed}",
+            context.name(),
+            counted(calls, "call")
         );
         let mut assessment = Assessment::new(Classification::TooFewCalls, message);
         if let Some(problem) = &context.metrics.canary.problem {

@@ -19,6 +19,7 @@ use trimtab_load::methods::METHODS_MAX;
 use trimtab_load::rate::Fault;
 use trimtab_load::table::{Row, Table};
 use trimtab_load::window::Window;
+use trimtab_registry::plural::counted;
 
 use self::bake::Bake;
 use super::count::{Count, Totals};
@@ -325,8 +326,8 @@ impl Counts {
         }
 
         if self.fault == Fault::Failure && self.unreachable > 0 {
-            let calls = self.unreachable;
-            assessment.remark(&format!("{calls} calls could use none of its instances"));
+            let calls = counted(self.unreachable, "call");
+            assessment.remark(&format!("{calls} could use none of its instances"));
         }
         let identities = self.identities.iter().filter(|(_, faults)| **faults > 0);
         if let Some((identity, _)) = identities.max_by_key(|(_, faults)| **faults) {
@@ -364,6 +365,7 @@ impl Counts {
         } else if step.canary.all.calls == 0.0 {
             let message = match context.calls.canary {
                 0 => format!("no call to {} was reported", context.name()),
+                1 => format!("the only call to {} does not count", context.name()),
                 calls => format!("none of the {calls} calls to {} counts", context.name()),
             };
             Assessment::new(Classification::NotJudged, message)
@@ -391,7 +393,8 @@ impl Counts {
         let cold = context.cold_failures;
         if self.fault == Fault::Failure && cold > 0 {
             assessment.remark(&format!(
-                "{cold} failures among the first calls of new instances do not count"
+                "the judge leaves out {} among the first calls of new instances",
+                counted(cold, "failure")
             ));
         }
 

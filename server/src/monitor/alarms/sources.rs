@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, AlarmKind, SilentNamespace, SourceStatus};
 use trimtab_registry::notice::Verb;
+use trimtab_registry::plural::counted;
 use trimtab_registry::printable::quoted;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::view::ServiceView;
@@ -64,7 +65,8 @@ fn namespace_alarm(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Op
     let message = format!("source {source} {cause}");
     Some(Alarm {
         details: vec![format!(
-            "Its {instances} instances stay as they were, and new ones get no calls"
+            "The registry keeps its {} unchanged, and new ones get no calls",
+            counted(instances, "instance")
         )],
         advice: advice.to_owned(),
         action: command(format!("trimtab source remove {source}/{name}")),
@@ -83,7 +85,8 @@ fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
         name, instances, ..
     } = source;
     let effect = format!(
-        "Its {instances} instances stay as they were, also those that have ended, and new ones get no calls"
+        "The registry keeps its {} unchanged, also those that have ended, and new ones get no calls",
+        counted(instances, "instance")
     );
 
     let seconds = time.as_secs();

@@ -2,6 +2,7 @@
 
 use prost::Message;
 use trimtab_load::threshold::Threshold;
+use trimtab_registry::plural::counted;
 
 use crate::assessment::{Assessment, Classification, Context, percent};
 use crate::signals::count::Totals;
@@ -80,8 +81,8 @@ impl Bake {
             let message = format!("{failed}. The bake allows {}", percent(allowed));
             (Classification::Inconclusive, message)
         } else if calls < needed {
-            let message =
-                format!("{name} had {calls:.0} calls, and the bake needs at least {needed:.0}");
+            let had = counted(calls.round(), "call");
+            let message = format!("{name} had {had}, and the bake needs at least {needed:.0}");
             (Classification::TooFewCalls, message)
         } else if all.calls == 0.0 {
             let message = format!("{control} had no call to compare {name} with");

@@ -2,6 +2,7 @@
 //! on the evidence that it can get, and the verdict says how little that is.
 
 use trimtab_load::rate::Fault;
+use trimtab_registry::plural::counted;
 
 use crate::assessment::{Assessment, Classification, Context};
 use crate::signals::count::Totals;
@@ -77,13 +78,14 @@ pub(in crate::signals) fn too_few_calls(context: &Context<'_>, calls: f64) -> Op
     let later_calls = context.calls_after_cold_failure;
     if context.cold_failures > 0 && (later_calls as f64) < CALLS_MIN {
         let message = format!(
-            "new instances of {name} have failed {} calls. The bake needs {CALLS_MIN} calls after the last of these, and has {later_calls}",
-            context.cold_failures
+            "new instances of {name} have failed {}. The bake needs {CALLS_MIN} calls after the last of these, and has {later_calls}",
+            counted(context.cold_failures, "call")
         );
         return Some(Assessment::new(Classification::Inconclusive, message));
     }
 
-    let message = format!("{name} had {calls:.0} calls, and the bake needs at least {CALLS_MIN}");
+    let had = counted(calls.round(), "call");
+    let message = format!("{name} had {had}, and the bake needs at least {CALLS_MIN}");
     (calls < CALLS_MIN).then(|| Assessment::new(Classification::TooFewCalls, message))
 }
 

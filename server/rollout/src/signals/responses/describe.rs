@@ -1,6 +1,7 @@
 //! The messages about the traits of responses. They name a trait only if it was lost.
 
 use trimtab_proto::calls::{Status, method};
+use trimtab_registry::plural::counted;
 
 use super::{Responses, StepTotals, Trait, is_field};
 use crate::assessment::{Assessment, Classification, Context};
@@ -93,8 +94,9 @@ impl Responses {
         }
 
         let message = format!(
-            "callers have compared {samples} responses of {} by their headers, cookies and media \
+            "callers have compared {} of {} by their headers, cookies and media \
              type, and {} of them by their fields",
+            counted(samples, "response"),
             context.name(),
             match with_fields {
                 0 => "none".to_owned(),
