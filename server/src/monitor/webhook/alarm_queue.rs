@@ -8,8 +8,10 @@ use super::event::{self, Event};
 use crate::monitor::alarm_tracker::{AlarmChange, AlarmKey, Change};
 use crate::monitor::alarms::causes;
 
-/// The time after the first failures by which the callers of all dependencies have reported.
-const CAUSE_KNOWN_MS: u64 = 3_000;
+/// The time after the first failures by which the callers of all dependencies have reported. It
+/// also covers two periods of the history of calls, which show whether an instance only seems
+/// faulty because callers have ejected the others.
+const CAUSE_KNOWN_MS: u64 = 4_500;
 
 /// A symptom ends within this time after its cause. Otherwise it is sent as an alarm of its own.
 const SYMPTOM_ENDS_MS: u64 = 20_000;
@@ -308,10 +310,10 @@ mod tests {
         for begin in [Change::Began, Change::Found] {
             let mut queue = AlarmQueue::default();
             queue.push(changed(begin, 1_000), true);
-            assert_eq!(texts(&mut queue, 2_000, &[failing("calls fail")]), [""; 0]);
+            assert_eq!(texts(&mut queue, 5_000, &[failing("calls fail")]), [""; 0]);
             let later = [failing("pay is the cause")];
             assert_eq!(
-                texts(&mut queue, 4_000, &later),
+                texts(&mut queue, 6_000, &later),
                 ["Alarm of shop: pay is the cause"]
             );
             assert_eq!(texts(&mut queue, 9_000, &later), [""; 0]);
@@ -344,9 +346,9 @@ mod tests {
         queue.push(changed(Change::Began, 2_000), true);
 
         let both = [failing("calls fail"), symptom()];
-        assert_eq!(texts(&mut queue, 3_000, &both), [""; 0]);
+        assert_eq!(texts(&mut queue, 5_000, &both), [""; 0]);
         assert_eq!(
-            texts(&mut queue, 5_000, &both),
+            texts(&mut queue, 7_000, &both),
             ["Alarm of shop: calls fail"]
         );
         assert_eq!(texts(&mut queue, 90_000, &both), [""; 0]);
@@ -385,8 +387,8 @@ mod tests {
         queue.push(changed(Change::Began, 0), true);
         queue.push(change_of(Change::Began, symptom(), 0), true);
         let mut both = [failing("calls fail"), symptom()];
-        assert_eq!(texts(&mut queue, 3_000, &both).len(), 1);
-        assert_eq!(texts(&mut queue, 4_000, &both), [""; 0]);
+        assert_eq!(texts(&mut queue, 5_000, &both).len(), 1);
+        assert_eq!(texts(&mut queue, 6_000, &both), [""; 0]);
 
         both[1].likely_cause.clear();
         assert_eq!(
@@ -435,7 +437,7 @@ mod tests {
                     has_all_calls,
                 );
                 assert_eq!(
-                    texts(&mut queue, 3_000, &current).len(),
+                    texts(&mut queue, 5_000, &current).len(),
                     usize::from(has_all_calls)
                 );
 
@@ -459,7 +461,7 @@ mod tests {
             true,
         );
         assert_eq!(
-            texts(&mut queue, 3_000, &[symptom()]),
+            texts(&mut queue, 5_000, &[symptom()]),
             ["Alarm of front: its calls fail"]
         );
     }
@@ -469,10 +471,10 @@ mod tests {
         let mut queue = AlarmQueue::default();
         let current = [failing("calls fail")];
         queue.push(changed(Change::Found, 0), true);
-        assert_eq!(texts(&mut queue, 3_000, &current).len(), 1);
+        assert_eq!(texts(&mut queue, 5_000, &current).len(), 1);
 
         queue.push(changed(Change::Ended, 5_000), true);
-        assert_eq!(texts(&mut queue, 5_000, &[]), [""; 0]);
+        assert_eq!(texts(&mut queue, 7_000, &[]), [""; 0]);
         queue.push(changed(Change::Began, 15_000), true);
         assert_eq!(texts(&mut queue, 15_000, &current), [""; 0]);
         assert_eq!(texts(&mut queue, 90_000, &current), [""; 0]);
@@ -483,9 +485,9 @@ mod tests {
         let mut queue = AlarmQueue::default();
         queue.push(changed(Change::Began, 1_000), true);
         queue.push(changed(Change::Ended, 2_000), true);
-        assert_eq!(texts(&mut queue, 4_000, &[]), ["Alarm of shop: calls fail"]);
+        assert_eq!(texts(&mut queue, 6_000, &[]), ["Alarm of shop: calls fail"]);
         assert_eq!(
-            texts(&mut queue, 4_000, &[]),
+            texts(&mut queue, 6_000, &[]),
             ["This alarm of shop has ended. It said: calls fail"]
         );
     }
