@@ -39,7 +39,7 @@ const AFTER_SWITCH_MS: u64 = 30_000;
 pub struct LastMinutes {
     /// The slices of each service, the oldest first.
     slices: HashMap<String, VecDeque<Slice>>,
-    /// The instances of each service that had faults while no other one had calls.
+    /// The instances of each service that had faults while they were alone.
     alone: HashMap<String, Alone>,
     /// The last switch of each service, while it is watched.
     switches: HashMap<String, Switch>,
@@ -122,10 +122,13 @@ impl LastMinutes {
             switch.add(period_ms.end, load);
         }
 
-        let alone = self.alone.entry(service.to_owned()).or_default();
-        alone.add(period_ms.end, load);
-
         let slices = self.slices.entry(service.to_owned()).or_default();
+        let alone = self.alone.entry(service.to_owned()).or_default();
+        alone.add(period_ms.end, load, |group, id| {
+            let mut called = slices.iter().flat_map(|slice| slice.instances.keys());
+            called.any(|(other_group, other)| other_group == group && other != id)
+        });
+
         match slices.back_mut() {
             Some(last) if period_ms.end <= last.time_ms.start + SLICE_MS => {
                 last.time_ms.end = period_ms.end;

@@ -3,7 +3,7 @@
 //! An instance is an *outlier* if it is among the worst tenth of its group, its rate of faults
 //! is far above that of the next worst instance, and the calls of all the others exclude chance.
 //! An instance without calls is not compared, because callers may have ejected it. An instance that
-//! had faults while no other one had calls is no outlier: see [`alone`].
+//! had faults while it was [`alone`] is no outlier.
 
 pub(crate) mod alone;
 
@@ -59,7 +59,7 @@ struct OutlierRates {
 
 impl<'a> Diagnosis<'a> {
     /// Finds the outliers. `was_alone` says whether an instance had faults in the time of `load`
-    /// while it was the only one of its group with calls.
+    /// while it was [`alone`].
     pub(crate) fn new(
         view: &'a ServiceView,
         load: &'a ServiceLoad,

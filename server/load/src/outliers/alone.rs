@@ -1,4 +1,5 @@
-//! Remembers when an instance had faults while it was the only one of its release with calls.
+//! Remembers when an instance had faults while it was *alone*: the other instances of its release
+//! had too few calls to show that they do better.
 //!
 //! If a dependency fails, all instances fail alike, and callers eject some of them. An instance
 //! that remains then collects faults, while the ejected ones keep their good rate from before the
@@ -11,21 +12,25 @@ use std::time::Duration;
 use trimtab_registry::name::{GroupName, InstanceId};
 
 use super::unnamed_calls;
-use crate::rate::{FAILED_MIN, Fault};
+use crate::rate::{FAILED_MIN, Fault, Rate};
 use crate::service_load::ServiceLoad;
+
+/// An instance that is alone has at least this part of the calls of its group. It may not have all,
+/// because each caller ejects instances by itself, and some kinds of callers never do.
+const PART_ALONE_MIN: f64 = 0.9;
 
 /// The instances of one service that had faults while they were alone. Times are those of the wall
 /// clock, in milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Alone {
-    /// The groups in which one instance has had all of the latest calls.
+    /// The groups in which one instance has been alone in the latest periods.
     runs: BTreeMap<GroupName, Run>,
     /// The end of each instance's last run with enough faults for a finding. In a quiet service, a
     /// run with fewer faults is often chance.
     until_ms: BTreeMap<InstanceId, u64>,
 }
 
-/// Consecutive periods in which only one instance of a group had calls.
+/// Consecutive periods in which one instance of a group was alone.
 #[derive(Debug)]
 struct Run {
     id: InstanceId,
@@ -38,7 +43,15 @@ pub(crate) type AloneAges = BTreeMap<InstanceId, Duration>;
 
 impl Alone {
     /// Adds the calls of a period that has ended at `end_ms`.
-    pub(crate) fn add(&mut self, end_ms: u64, load: &ServiceLoad) {
+    ///
+    /// `had_others` says whether other instances of a group had calls before this period. Without
+    /// them, no run begins, because they have no earlier rate that could mislead.
+    pub(crate) fn add(
+        &mut self,
+        end_ms: u64,
+        load: &ServiceLoad,
+        had_others: impl Fn(&GroupName, &InstanceId) -> bool,
+    ) {
         for (called, of_group) in &load.groups {
             let Some(group) = called else {
                 continue;
@@ -58,7 +71,10 @@ impl Alone {
             };
             if let Some(earlier) = earlier.filter(|earlier| earlier.id == run.id) {
                 run.faults = run.faults.saturating_add(earlier.faults);
+            } else if run.faults == 0 || !had_others(group, &run.id) {
+                continue;
             }
+
             self.remember(&run, end_ms);
             self.runs.insert(group.clone(), run);
         }
@@ -86,13 +102,23 @@ impl Alone {
 }
 
 impl Run {
-    /// The run of one period, if one instance had all the `calls` of its group.
+    /// The run of one period, if an instance was alone in it. `calls` are all calls to the group.
     fn of_period(load: &ServiceLoad, group: &GroupName, calls: u64, end_ms: u64) -> Option<Self> {
         let instances = load.instances.get(group)?;
-        let (id, of_instance) = instances.first_key_value()?;
-        let rate = Fault::NoSuccess.rate(of_instance);
+        let (id, busiest) = instances.iter().max_by_key(|(_, load)| load.calls)?;
+        let rate = Fault::NoSuccess.rate(busiest);
+        let others: Rate = instances
+            .iter()
+            .filter(|(other, _)| *other != id)
+            .map(|(_, load)| Fault::NoSuccess.rate(load))
+            .sum();
+        let named = rate.merge(others);
 
-        let is_alone = instances.len() == 1 && unnamed_calls(rate, calls) == 0.0;
+        // An instance that fails at once can attract most calls from least-loaded balancing. The
+        // few calls of the others then still show that they do better.
+        let is_alone = unnamed_calls(named, calls) == 0.0
+            && rate.calls as f64 >= PART_ALONE_MIN * named.calls as f64
+            && !rate.is_clearly_above(others);
         is_alone.then(|| Self {
             id: id.clone(),
             faults: rate.faults,

@@ -207,6 +207,43 @@ fn ejections_in_one_release_do_not_blame_the_other_for_a_shared_outage() {
 }
 
 #[test]
+fn few_calls_to_ejected_instances_do_not_make_the_remaining_one_an_outlier() {
+    for seed in 0..SEEDS {
+        let mut service = with_share(100.0, 0, HEALTHY, seed);
+        service.v1 = Release {
+            without_ejection: 0.05,
+            ..failing_on_last_instance(1.0)
+        };
+        service.assert_raises(Kind::ServiceFails, MINUTE);
+        assert_eq!(service.pages.len(), 1, "{:?}", service.pages);
+    }
+}
+
+#[test]
+fn dead_instance_is_named_although_it_attracts_most_calls() {
+    let mut service = with_share(500.0, 0, HEALTHY, 0);
+    service.v1 = Release {
+        has_dead_instance: true,
+        instances_in_use: 1,
+        without_ejection: 0.05,
+        ..HEALTHY
+    };
+    service.assert_raises(Kind::InstanceFails, 10);
+}
+
+#[test]
+fn dead_first_instance_of_a_canary_is_named_as_soon_as_others_join() {
+    let mut service = with_share(20.0, 25, failing_on_last_instance(1.0), 0);
+    service.run(MINUTE);
+
+    service.v2 = Release {
+        has_dead_instance: true,
+        ..HEALTHY
+    };
+    service.assert_raises(Kind::InstanceFails, 10);
+}
+
+#[test]
 fn faulty_instance_is_named_once_others_get_calls_beside_it() {
     let mut service = with_share(20.0, 0, HEALTHY, 0);
     service.v1 = failing_on_last_instance(1.0);

@@ -41,6 +41,8 @@ pub(crate) struct Release {
     pub(crate) has_dead_instance: bool,
     /// The number of instances that callers use. They have ejected the others.
     pub(crate) instances_in_use: u64,
+    /// The part of its calls whose callers eject no instance.
+    pub(crate) without_ejection: f64,
 }
 
 pub(crate) const HEALTHY: Release = Release {
@@ -49,7 +51,20 @@ pub(crate) const HEALTHY: Release = Release {
     latency_ms: 20.0,
     has_dead_instance: false,
     instances_in_use: INSTANCES,
+    without_ejection: 0.0,
 };
+
+impl Release {
+    /// The part of the calls that an instance gets.
+    fn part_of(self, number: u64) -> f64 {
+        let of_each = self.without_ejection / INSTANCES as f64;
+        if number < self.instances_in_use {
+            of_each + (1.0 - self.without_ejection) / self.instances_in_use as f64
+        } else {
+            of_each
+        }
+    }
+}
 
 pub(crate) struct Service {
     pub(crate) v1: Release,
@@ -222,9 +237,9 @@ impl Service {
                 .unwrap()
                 .weight(&group(name));
             let expected = self.calls_per_second * PERIOD as f64 * f64::from(weight) / 1e4;
-            let of_instance = expected / release.instances_in_use as f64;
 
-            for number in 0..release.instances_in_use {
+            for number in 0..INSTANCES {
+                let of_instance = expected * release.part_of(number);
                 let is_dead = release.has_dead_instance && number == 0;
                 let fails = if is_dead { 1.0 } else { release.fails };
                 let load = self.calls(of_instance, Release { fails, ..release });
