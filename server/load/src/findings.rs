@@ -12,6 +12,7 @@ mod calls;
 mod checks;
 mod excess;
 
+use std::collections::BTreeSet;
 use std::iter;
 use std::time::Duration;
 
@@ -114,7 +115,7 @@ impl Evidence<'_> {
     /// The findings about the service, and about the releases and instances that get calls. Causes
     /// come before their effects.
     pub fn findings(&self) -> Vec<Finding> {
-        let scope = Scope::in_use(self.view, self.recent);
+        let scope = self.with_outliers(Scope::in_use(self.view, self.recent));
         let mut findings = self.look_back(&scope);
         findings.sort_by_key(|finding| finding.subject.kind());
 
@@ -163,10 +164,28 @@ impl Evidence<'_> {
         gaining: Vec<GroupName>,
         losing: Vec<GroupName>,
     ) -> Vec<Finding> {
-        self.look_back(&Scope {
+        let scope = self.with_outliers(Scope {
             judged: gaining,
             compared_with: Some(losing),
-        })
+            outliers: BTreeSet::new(),
+        });
+        self.look_back(&scope)
+    }
+
+    /// Adds the outliers that any window proves, for any kind of fault.
+    fn with_outliers(&self, scope: Scope) -> Scope {
+        let long = self
+            .long
+            .comparable()
+            .iter()
+            .map(|window| self.long_calls(&scope, window));
+        let outliers = iter::once(self.recent_calls(&scope))
+            .chain(long)
+            .flat_map(|calls| Fault::ALL.map(|fault| calls.diagnosis(fault)))
+            .flat_map(|diagnosis| diagnosis.outliers)
+            .map(|outlier| outlier.id)
+            .collect();
+        Scope { outliers, ..scope }
     }
 
     /// Collects the findings of the recent calls, then of the long windows, and last those that

@@ -4,10 +4,14 @@
 //! is far above that of the next worst instance, and the calls of all the others exclude chance.
 //! An instance without calls is not compared, because callers may have ejected it. An instance that
 //! had faults while it was [`alone`] is no outlier.
+//!
+//! One window of time can prove an outlier that another one cannot: a short window may have too
+//! few calls, and a long one includes the time in which the instance was healthy. So the faults of
+//! an outlier of any window count against its release in no window.
 
 pub(crate) mod alone;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, InstanceId};
@@ -27,10 +31,19 @@ const UNNAMED_OTHERS_MIN: usize = 2;
 pub(crate) struct Diagnosis<'a> {
     /// The kind of fault.
     pub(crate) fault: Fault,
-    /// The outliers of all groups.
+    /// The outliers of all groups that this window proves.
     pub(crate) outliers: Vec<Outlier<'a>>,
-    /// The faults that still count against each group that has an outlier.
-    not_of_outliers: BTreeMap<&'a GroupName, u64>,
+    /// What is known about each group that has an outlier, without that instance.
+    remainders: BTreeMap<&'a GroupName, Remainder>,
+}
+
+/// A group without its outliers.
+#[derive(Debug)]
+struct Remainder {
+    /// The faults that still count against the group.
+    faults: u64,
+    /// The calls of its other instances.
+    calls: u64,
 }
 
 /// An instance with far more faults than the others of its group.
@@ -48,30 +61,45 @@ pub(crate) struct Outlier<'a> {
     pub(crate) chance: f64,
 }
 
-/// An outlier within one release.
-struct OutlierRates {
+/// An instance among the worst tenth of its group.
+struct Candidate {
     id: InstanceId,
     rate: Rate,
     /// The rate of the worst instance that is not among the worst tenth.
     next_worst: Rate,
-    chance: f64,
+    /// The calls of all instances that are not among the worst tenth.
+    others: Rate,
+}
+
+impl Candidate {
+    fn stands_out(&self) -> bool {
+        self.rate.part() > FAULTS_ALARM.above(self.next_worst.part())
+            && self.rate.is_clearly_above(self.others)
+    }
+
+    /// The faults beyond those that the instance would have had at the rate of the others.
+    fn extra_faults(&self) -> u64 {
+        let expected = (self.others.part() * self.rate.calls as f64) as u64;
+        self.rate.faults.saturating_sub(expected)
+    }
 }
 
 impl<'a> Diagnosis<'a> {
     /// Finds the outliers. `was_alone` says whether an instance had faults in the time of `load`
-    /// while it was [`alone`].
+    /// while it was [`alone`]. `known` are the outliers of all windows.
     pub(crate) fn new(
         view: &'a ServiceView,
         load: &'a ServiceLoad,
         fault: Fault,
         was_alone: impl Fn(&InstanceId) -> bool,
+        known: &BTreeSet<InstanceId>,
     ) -> Diagnosis<'a> {
         let mut outliers = Vec::new();
-        let mut not_of_outliers = BTreeMap::new();
+        let mut remainders = BTreeMap::new();
         for (group, reported) in &load.instances {
             let group_load = load.groups.get(&Some(group.clone()));
             let group_rate = group_load.map(|load| fault.rate(load)).unwrap_or_default();
-            if group_rate.faults < FAILED_MIN {
+            if group_rate.faults < FAILED_MIN && known.is_empty() {
                 continue;
             }
 
@@ -88,36 +116,33 @@ impl<'a> Diagnosis<'a> {
                 .map(|instance| &**instance)
                 .collect();
 
-            for outlier in find(&rates, group_rate.calls, &instances) {
-                let OutlierRates {
-                    id,
-                    rate,
-                    next_worst,
-                    chance,
-                } = outlier;
-                if was_alone(&id) {
-                    continue;
+            for candidate in candidates(&rates, group_rate.calls, &instances) {
+                let is_outlier = group_rate.faults >= FAILED_MIN
+                    && candidate.stands_out()
+                    && !was_alone(&candidate.id);
+                if is_outlier || known.contains(&candidate.id) {
+                    let remainder = remainders.entry(group).or_insert(Remainder {
+                        faults: faults_of_group,
+                        calls: candidate.others.calls,
+                    });
+                    remainder.faults = remainder.faults.saturating_sub(candidate.extra_faults());
                 }
-
-                // The faults that the instance would have had at the rate of the next worst one
-                // still count against the release.
-                let expected = (next_worst.part() * rate.calls as f64) as u64;
-                let left = not_of_outliers.entry(group).or_insert(faults_of_group);
-                *left = left.saturating_sub(rate.faults.saturating_sub(expected));
-                outliers.push(Outlier {
-                    group,
-                    id,
-                    faults: rate.faults,
-                    faults_of_group,
-                    chance,
-                });
+                if is_outlier {
+                    outliers.push(Outlier {
+                        group,
+                        id: candidate.id,
+                        faults: candidate.rate.faults,
+                        faults_of_group,
+                        chance: candidate.rate.chance_above(candidate.others),
+                    });
+                }
             }
         }
 
         Diagnosis {
             fault,
             outliers,
-            not_of_outliers,
+            remainders,
         }
     }
 
@@ -127,11 +152,26 @@ impl<'a> Diagnosis<'a> {
     /// report about an instance cannot hide the faults that another caller reports.
     pub(crate) fn rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.fault.rate(load);
-        let limit = self.not_of_outliers.get(group).copied().unwrap_or(u64::MAX);
+        let Some(remainder) = self.remainders.get(group) else {
+            return rate;
+        };
         Rate {
-            faults: rate.faults.min(limit),
+            faults: rate.faults.min(remainder.faults),
             ..rate
         }
+    }
+
+    /// The rate with which a release can show that it is the better one. The calls of its outliers
+    /// are no evidence for that, so the rate has at most as many calls as its other instances.
+    fn rate_as_better(&self, group: &GroupName, load: &Load) -> Rate {
+        let rate = self.rate(group, load);
+        let Some(remainder) = self.remainders.get(group) else {
+            return rate;
+        };
+
+        let calls = rate.calls.min(remainder.calls);
+        let faults = (rate.part() * calls as f64).round() as u64;
+        Rate { calls, faults }
     }
 
     /// The best of the `others` with clearly fewer faults than `group`, and its rate.
@@ -140,7 +180,7 @@ impl<'a> Diagnosis<'a> {
         (group, load): (&GroupName, &Load),
         others: impl Iterator<Item = (&'l GroupName, &'l Load)>,
     ) -> Option<(&'l GroupName, Rate)> {
-        let rates = others.map(|(name, other)| (name, self.rate(name, other)));
+        let rates = others.map(|(name, other)| (name, self.rate_as_better(name, other)));
         self.rate(group, load).clearly_lower(rates)
     }
 }
@@ -158,15 +198,15 @@ fn unnamed_calls(named: Rate, calls: u64) -> f64 {
     }
 }
 
-/// The outliers of one release.
+/// The worst instances of one release, if there are others to compare them with.
 ///
 /// `calls` are all calls to the release. Callers may not name the instance of a successful call.
 /// Such calls are divided by capacity among the `instances` that are ready or had faults.
-fn find(
+fn candidates(
     reported: &BTreeMap<InstanceId, Rate>,
     calls: u64,
     instances: &[&Instance],
-) -> Vec<OutlierRates> {
+) -> Vec<Candidate> {
     // An instance may have left since its faults, so that its capacity is not known. It then gets
     // the largest capacity of the group.
     let largest = instances.iter().map(|instance| instance.capacity()).max();
@@ -207,15 +247,13 @@ fn find(
     }
 
     let others: Rate = others.iter().map(|(_, rate)| *rate).sum();
-    let outliers = worst.iter().filter(|(_, rate)| {
-        rate.part() > FAULTS_ALARM.above(next_worst.part()) && rate.is_clearly_above(others)
-    });
-    outliers
-        .map(|&(id, rate)| OutlierRates {
+    worst
+        .iter()
+        .map(|&(id, rate)| Candidate {
             id: id.clone(),
             rate,
             next_worst,
-            chance: rate.chance_above(others),
+            others,
         })
         .collect()
 }

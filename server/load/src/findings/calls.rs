@@ -1,10 +1,10 @@
 //! The calls of one window, and the releases that are judged in it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use trimtab_registry::group::GroupState;
-use trimtab_registry::name::GroupName;
+use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
@@ -21,6 +21,8 @@ pub(super) struct Scope {
     pub(super) judged: Vec<GroupName>,
     /// The releases to compare with. `None` means all releases that had calls.
     pub(super) compared_with: Option<Vec<GroupName>>,
+    /// The outliers of all windows. Their faults do not count against their releases.
+    pub(super) outliers: BTreeSet<InstanceId>,
 }
 
 #[derive(Clone, Copy)]
@@ -59,6 +61,7 @@ impl Scope {
         Self {
             judged: in_use.map(|(group, _)| group.clone()).collect(),
             compared_with: None,
+            outliers: BTreeSet::new(),
         }
     }
 }
@@ -89,9 +92,14 @@ impl<'a> Calls<'a> {
 
     /// The outliers of this window.
     pub(super) fn diagnosis(&self, fault: Fault) -> Diagnosis<'a> {
-        Diagnosis::new(self.view, self.service, fault, |id| {
-            self.alone.get(id).is_some_and(|age| *age < self.length)
-        })
+        let was_alone = |id: &InstanceId| self.alone.get(id).is_some_and(|age| *age < self.length);
+        Diagnosis::new(
+            self.view,
+            self.service,
+            fault,
+            was_alone,
+            &self.scope.outliers,
+        )
     }
 
     pub(super) fn load_of(&self, group: &GroupName) -> Load {

@@ -167,6 +167,44 @@ fn one_faulty_instance_does_not_count_against_its_release() {
     }
 }
 
+/// The usual client errors hide the instance in some windows, and its few calls in others.
+#[test]
+fn instance_that_one_window_has_proven_faulty_counts_in_no_other() {
+    let usual = Release {
+        client_errors: 0.05,
+        ..HEALTHY
+    };
+    for seed in 0..SEEDS {
+        let mut service = with_share(20.0, 25, usual, seed);
+        service.v1 = usual;
+        service.run(10 * MINUTE);
+
+        service.v2.has_dead_instance = true;
+        service.assert_raises(Kind::InstanceFails, MINUTE);
+        service.pages.clear();
+        service.run(10 * MINUTE);
+
+        assert!(!service.raised().contains(&Kind::ReleaseFails));
+        let pages = service.pages_of(Kind::ReleaseFails);
+        assert_eq!(pages, 0, "{:?}", service.pages);
+    }
+}
+
+#[test]
+fn instance_that_was_faulty_does_not_hide_a_release_that_fails_later() {
+    let v2 = Release {
+        has_dead_instance: true,
+        ..HEALTHY
+    };
+    for seed in 0..SEEDS {
+        let mut service = with_share(15.0, 5, v2, seed);
+        service.assert_raises(Kind::InstanceFails, 5 * MINUTE);
+
+        service.v2.fails = 0.5;
+        service.assert_raises(Kind::ReleaseFails, 3 * MINUTE);
+    }
+}
+
 /// A release in an outage, in which callers have ejected all instances but one.
 fn failing_on_last_instance(fails: f64) -> Release {
     Release {

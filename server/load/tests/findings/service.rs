@@ -32,8 +32,9 @@ const DRAWS_MAX: u64 = 20;
 /// How a release answers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Release {
-    /// The parts of its calls that fail, and that get a client error.
+    /// The part of its calls that fail.
     pub(crate) fails: f64,
+    /// The part of its other calls that get a client error.
     pub(crate) client_errors: f64,
     /// The median. Single calls take from a fifth of it to five times as long.
     pub(crate) latency_ms: f64,
@@ -262,8 +263,9 @@ impl Service {
     /// The calls to one instance.
     fn calls(&mut self, expected: f64, release: Release) -> Load {
         let errors = self.poisson(expected * release.fails);
-        let client_errors = self.poisson(expected * release.client_errors);
-        let successes = self.poisson(expected * (1.0 - release.fails - release.client_errors));
+        let answered = expected * (1.0 - release.fails);
+        let client_errors = self.poisson(answered * release.client_errors);
+        let successes = self.poisson(answered * (1.0 - release.client_errors));
 
         let mut drawn = Latencies::default();
         let draws = successes.min(DRAWS_MAX);
