@@ -70,6 +70,7 @@ const REGISTRY: &[&[&str]] = &[
         "model::revision",
         "model::validation_error",
     ],
+    &["plural"],
 ];
 
 /// The modules of the client, in the same order.
