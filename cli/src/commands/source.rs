@@ -4,7 +4,6 @@ use clap::{Args, Subcommand};
 use trimtab_admin::change::ChangeOptions;
 use trimtab_proto::link;
 use trimtab_proto::v1::{AllowedNamespace, ListSourcesResponse, SourceChange, SourceStatus};
-use trimtab_registry::plural::counted;
 
 use crate::args::{RecordArgs, RequestIdArgs};
 use crate::change;
@@ -173,7 +172,7 @@ fn sentence(subject: &str, answer: &SourceChange) -> String {
             format!("{subject}: instances that would be removed: {removed}\n")
         }
         (true, 1) => format!("{subject}: 1 instance is removed\n"),
-        (true, removed) => format!("{subject}: removed {}\n", counted(removed, "instance")),
+        (true, removed) => format!("{subject}: {removed} instances are removed\n"),
     }
 }
 
