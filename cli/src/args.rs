@@ -14,7 +14,7 @@ use trimtab_tls::Credentials;
 use trimtab_tls::credentials::{GRACE_MAX, TLS_VARIABLE};
 
 use crate::actor::default_actor;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::{Color, Format};
 
 /// How long a change waits for acks if `--timeout` is not set.
@@ -313,7 +313,7 @@ impl ChangeArgs {
 impl ExpectedRevision {
     /// Returns the index of the service that this revision applies to.
     fn position_in(&self, services: &[&str]) -> Result<usize, CliError> {
-        let usage = |message: String| CliError::new(ExitCode::Usage, message);
+        let usage = |message: String| CliError::new(ErrorReason::Usage, message);
         match (&self.service, services) {
             (None, [_]) => Ok(0),
             (None, _) => Err(usage(format!(
@@ -363,7 +363,7 @@ pub(crate) fn service_groups(words: &[String]) -> Result<Vec<(&str, &str)>, CliE
         .map(|word| {
             word.split_once('=').ok_or_else(|| {
                 CliError::new(
-                    ExitCode::Usage,
+                    ErrorReason::Usage,
                     format!("{word:?} is not SERVICE=GROUP, for example catalog=v42"),
                 )
                 .hint("for one service, write SERVICE GROUP")
@@ -417,7 +417,7 @@ mod tests {
         let one = change(&["--expect-revision", "8812"]);
         assert_eq!(one.expected_revision("catalog").unwrap(), Some(8812));
         let failure = one.expected_revisions(&["catalog", "cart"]).unwrap_err();
-        assert_eq!(failure.exit(), ExitCode::Usage);
+        assert_eq!(failure.reason(), ErrorReason::Usage);
 
         let named = change(&["--expect-revision", "cart=7"]);
         let expected = named.expected_revisions(&["catalog", "cart"]).unwrap();

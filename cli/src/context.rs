@@ -18,9 +18,9 @@ const NEXT_CHANGE_RETRIED_FOR: Duration = Duration::from_secs(130);
 pub(crate) const STALE: &str = "the replica that answered has no leader: this may be old";
 
 /// Prints why a change takes long. The cause may be a wrong address.
-fn print_retry(error: &Error) {
+fn print_retry(format: Format, error: &Error) {
     let cause = no_quorum(error).unwrap_or_else(|| error.to_string());
-    Output::new(Format::Table).note(&format!("{cause}; trying again"));
+    Output::new(format).log_progress(&format!("{cause}; trying again"));
 }
 
 #[derive(Debug, Clone)]
@@ -37,9 +37,11 @@ impl Context {
     /// Creates a context. It opens no connection yet.
     pub(crate) fn new(global: &GlobalArgs, output: Output) -> Result<Self, CliError> {
         let mut admin = AdminClient::new(global.replicas()?).with_change_deadline(WAIT_DEFAULT);
-        if !output.is_json() {
-            admin = admin.on_retry(print_retry);
-        }
+        admin = if output.is_json() {
+            admin.on_retry(|error: &Error| print_retry(Format::Json, error))
+        } else {
+            admin.on_retry(|error: &Error| print_retry(Format::Table, error))
+        };
         if let Some(timeout) = global.timeout {
             admin = admin.with_total_deadline(timeout);
         }

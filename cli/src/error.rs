@@ -1,4 +1,4 @@
-//! Errors: a message, hints, an exit code and a JSON code.
+//! Command errors, and how they map to exit codes.
 
 use std::io;
 use std::process;
@@ -8,64 +8,49 @@ use serde_json::{Value, json};
 use trimtab_client::Error;
 use trimtab_proto::error_details::{ErrorDetails, Reason};
 
-/// The exit codes that `trimtab exit-codes` lists. Scripts depend on their numbers and names.
+/// Why a command failed. Scripts depend on each reason's name and exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExitCode {
+pub(crate) enum ErrorReason {
     /// The reader of stdout closed the pipe.
-    BrokenPipe = 0,
-    Failed = 1,
-    Usage = 2,
-    InvalidArgument = 3,
-    NotFound = 4,
-    Refused = 5,
-    Unavailable = 6,
-    WaitTimeout = 7,
-    DemoFailed = 8,
-    Unauthenticated = 9,
-    PermissionDenied = 10,
-    Alarm = 11,
-    NotReady = 12,
-    Conflict = 13,
-    Replaced = 14,
-    OutcomeUnknown = 16,
-    RolledBack = 17,
-    Held = 18,
-    Worse = 19,
-    Inconclusive = 20,
-    ControlWorse = 21,
-    NotReadyInTime = 124,
-    NotExecutable = 126,
-    NoSuchProgram = 127,
+    BrokenPipe,
+    Failed,
+    Usage,
+    InvalidArgument,
+    NotFound,
+    Refused,
+    Unavailable,
+    WaitTimeout,
+    DemoFailed,
+    Unauthenticated,
+    PermissionDenied,
+    Alarm,
+    NotReady,
+    Conflict,
+    Replaced,
+    OutcomeUnknown,
+    RolledBack,
+    Held,
+    NotReadyInTime,
+    NotExecutable,
+    NoSuchProgram,
 }
 
 /// The text that `trimtab exit-codes` prints.
 pub(crate) const EXIT_CODES_HELP: &str = "\
-Exit codes, and the codes of errors in JSON:
-  0  done
-  1  failed: any other error
-  2  usage: the command line is wrong
-  3  invalid_argument: the error names field, value and rule
-  4  not_found: no such service, group, instance, revision or rollout
-  5  refused: a check refused the change; nothing changed
-  6  unavailable: no replica accepted the request; nothing changed
-  7  wait_timeout: the change is made, but not every caller confirmed it in time
-  8  demo_failed: the story of the demo did not go as told
-  9  unauthenticated: no replica accepted the certificate, or the other way round; nothing changed
-  10 permission_denied: the identity may not do this; nothing changed
-  11 alarm: status --check found alarms, or check found a fault
-  12 not_ready: not ready yet; nothing changed
-  13 conflict: another request changed the route or the instance first; nothing changed
-  14 replaced: the change was made, then another one replaced it; or a change has ended a bake
-  16 outcome_unknown: no answer came; the change may have been made
-  17 rolled_back: the rollout was rolled back or taken over; the release is not shipped
-  18 held: the rollout is held, paused or not finished yet
-  19 worse: the bake has found the release worse; roll it back
-  20 inconclusive: the bake has too little evidence, or no baseline
-  21 control_worse: the bake has found the old release worse; a rollback may do harm
-run exits with the code of its program, or with 128 + the signal that ended the program, or with
-  124  the check of the program did not pass in time
-  126  the program cannot be executed
-  127  the program does not exist";
+Exit codes, with the JSON error reasons in parentheses:
+  0  success
+  1  failed or rejected; retrying won't help (failed, not_found, refused, unauthenticated,
+     permission_denied, demo_failed, conflict, replaced)
+  2  invalid command line or argument (usage, invalid_argument)
+  3  temporary failure; run the command again (unavailable, not_ready, outcome_unknown)
+  4  the change was applied, but not acknowledged in time (wait_timeout)
+  5  the rollout was rolled back or taken over (rolled_back)
+  6  the rollout is held, paused or unfinished (held)
+  7  a check found an alarm or a setup problem (alarm)
+run exits with its program's exit code, 128 + the signal that killed the program, or one of
+  124  the program's health check did not pass in time (not_ready_in_time)
+  126  the program cannot be executed (not_executable)
+  127  the program does not exist (no_such_program)";
 
 /// For each field that the registry names when it refuses a value: the flag that sets it.
 const FLAGS: [(&str, &str); 27] = [
@@ -101,14 +86,38 @@ const FLAGS: [(&str, &str); 27] = [
 /// An error of a command.
 #[derive(Debug)]
 pub(crate) struct CliError {
-    exit: ExitCode,
+    reason: ErrorReason,
     message: String,
     hints: Vec<String>,
     /// An additional field of the JSON form: its name and its value.
     report: Option<(&'static str, Value)>,
 }
 
-impl ExitCode {
+impl ErrorReason {
+    /// Returns the process exit code. Reasons share a code when a script would handle them alike.
+    fn exit_code(self) -> u8 {
+        match self {
+            Self::BrokenPipe => 0,
+            Self::Failed
+            | Self::NotFound
+            | Self::Refused
+            | Self::Unauthenticated
+            | Self::PermissionDenied
+            | Self::DemoFailed
+            | Self::Conflict
+            | Self::Replaced => 1,
+            Self::Usage | Self::InvalidArgument => 2,
+            Self::Unavailable | Self::NotReady | Self::OutcomeUnknown => 3,
+            Self::WaitTimeout => 4,
+            Self::RolledBack => 5,
+            Self::Held => 6,
+            Self::Alarm => 7,
+            Self::NotReadyInTime => 124,
+            Self::NotExecutable => 126,
+            Self::NoSuchProgram => 127,
+        }
+    }
+
     fn name(self) -> &'static str {
         match self {
             Self::BrokenPipe => "broken_pipe",
@@ -129,9 +138,6 @@ impl ExitCode {
             Self::OutcomeUnknown => "outcome_unknown",
             Self::RolledBack => "rolled_back",
             Self::Held => "held",
-            Self::Worse => "worse",
-            Self::Inconclusive => "inconclusive",
-            Self::ControlWorse => "control_worse",
             Self::NotReadyInTime => "not_ready_in_time",
             Self::NotExecutable => "not_executable",
             Self::NoSuchProgram => "no_such_program",
@@ -139,16 +145,16 @@ impl ExitCode {
     }
 }
 
-impl From<ExitCode> for process::ExitCode {
-    fn from(exit: ExitCode) -> Self {
-        process::ExitCode::from(exit as u8)
+impl From<ErrorReason> for process::ExitCode {
+    fn from(reason: ErrorReason) -> Self {
+        process::ExitCode::from(reason.exit_code())
     }
 }
 
 impl CliError {
-    pub(crate) fn new(exit: ExitCode, message: impl Into<String>) -> Self {
+    pub(crate) fn new(reason: ErrorReason, message: impl Into<String>) -> Self {
         Self {
-            exit,
+            reason,
             message: message.into(),
             hints: Vec::new(),
             report: None,
@@ -186,8 +192,8 @@ impl CliError {
         }
     }
 
-    pub(crate) fn exit(&self) -> ExitCode {
-        self.exit
+    pub(crate) fn reason(&self) -> ErrorReason {
+        self.reason
     }
 
     pub(crate) fn message(&self) -> &str {
@@ -204,9 +210,20 @@ impl CliError {
         text
     }
 
+    /// Formats the error like the HTTP API, which reports the same names in its `code` field.
+    pub(crate) fn to_http_json(&self) -> String {
+        let document = json!({"error": {
+            "code": self.reason.name(),
+            "message": self.message,
+            "hints": self.hints,
+        }});
+        document.to_string()
+    }
+
+    /// Formats the error as a single line for `--output json`.
     pub(crate) fn to_json(&self) -> String {
         let mut document = json!({"error": {
-            "code": self.exit.name(),
+            "reason": self.reason.name(),
             "message": self.message,
             "hints": self.hints,
         }});
@@ -230,18 +247,18 @@ pub(crate) fn no_quorum(error: &Error) -> Option<String> {
     Some(format!("nothing was changed: {}", attempt.error))
 }
 
-fn exit_code(error: &Error) -> ExitCode {
+fn reason_for(error: &Error) -> ErrorReason {
     match error {
-        Error::Invalid(_) => ExitCode::InvalidArgument,
-        Error::NotFound(_) => ExitCode::NotFound,
-        Error::Refused(_) => ExitCode::Refused,
-        Error::NotReady(_) => ExitCode::NotReady,
-        Error::Conflict(_) => ExitCode::Conflict,
-        Error::PermissionDenied(_) => ExitCode::PermissionDenied,
-        Error::Unauthenticated { .. } => ExitCode::Unauthenticated,
-        Error::Unavailable { .. } | Error::Deadline { .. } => ExitCode::Unavailable,
-        Error::UnknownOutcome { .. } => ExitCode::OutcomeUnknown,
-        _ => ExitCode::Failed,
+        Error::Invalid(_) => ErrorReason::InvalidArgument,
+        Error::NotFound(_) => ErrorReason::NotFound,
+        Error::Refused(_) => ErrorReason::Refused,
+        Error::NotReady(_) => ErrorReason::NotReady,
+        Error::Conflict(_) => ErrorReason::Conflict,
+        Error::PermissionDenied(_) => ErrorReason::PermissionDenied,
+        Error::Unauthenticated { .. } => ErrorReason::Unauthenticated,
+        Error::Unavailable { .. } | Error::Deadline { .. } => ErrorReason::Unavailable,
+        Error::UnknownOutcome { .. } => ErrorReason::OutcomeUnknown,
+        _ => ErrorReason::Failed,
     }
 }
 
@@ -272,7 +289,7 @@ fn connection_hint(error: &Error) -> Option<&'static str> {
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
         let message = no_quorum(&error).unwrap_or_else(|| error.to_string());
-        let mut failure = Self::new(exit_code(&error), message);
+        let mut failure = Self::new(reason_for(&error), message);
         failure
             .hints
             .extend(connection_hint(&error).map(str::to_owned));
@@ -287,7 +304,7 @@ impl From<Error> for CliError {
 
 impl From<io::Error> for CliError {
     fn from(error: io::Error) -> Self {
-        Self::new(ExitCode::Failed, error.to_string())
+        Self::new(ErrorReason::Failed, error.to_string())
     }
 }
 
@@ -296,38 +313,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn help_names_each_exit_code() {
-        let described = |line: &str| {
-            let (code, _) = line.split_once(": ")?;
-            let (number, name) = code.trim().split_once(' ')?;
-            Some((number.parse::<u8>().ok()?, name.trim().to_owned()))
-        };
-        let described: Vec<_> = EXIT_CODES_HELP.lines().filter_map(described).collect();
-        let codes = [
-            ExitCode::Failed,
-            ExitCode::Usage,
-            ExitCode::InvalidArgument,
-            ExitCode::NotFound,
-            ExitCode::Refused,
-            ExitCode::Unavailable,
-            ExitCode::WaitTimeout,
-            ExitCode::DemoFailed,
-            ExitCode::Unauthenticated,
-            ExitCode::PermissionDenied,
-            ExitCode::Alarm,
-            ExitCode::NotReady,
-            ExitCode::Conflict,
-            ExitCode::Replaced,
-            ExitCode::OutcomeUnknown,
-            ExitCode::RolledBack,
-            ExitCode::Held,
-            ExitCode::Worse,
-            ExitCode::Inconclusive,
-            ExitCode::ControlWorse,
+    fn help_lists_each_reason_under_its_exit_code() {
+        let help = EXIT_CODES_HELP.replace("\n     ", " ");
+        let mut listed = Vec::new();
+        for (meaning, names) in help.lines().filter_map(|line| line.split_once('(')) {
+            let code: u8 = meaning.split_whitespace().next().unwrap().parse().unwrap();
+            for name in names.trim_end_matches(')').split(", ") {
+                listed.push((code, name));
+            }
+        }
+        let reasons = [
+            ErrorReason::Failed,
+            ErrorReason::NotFound,
+            ErrorReason::Refused,
+            ErrorReason::Unauthenticated,
+            ErrorReason::PermissionDenied,
+            ErrorReason::DemoFailed,
+            ErrorReason::Conflict,
+            ErrorReason::Replaced,
+            ErrorReason::Usage,
+            ErrorReason::InvalidArgument,
+            ErrorReason::Unavailable,
+            ErrorReason::NotReady,
+            ErrorReason::OutcomeUnknown,
+            ErrorReason::WaitTimeout,
+            ErrorReason::RolledBack,
+            ErrorReason::Held,
+            ErrorReason::Alarm,
+            ErrorReason::NotReadyInTime,
+            ErrorReason::NotExecutable,
+            ErrorReason::NoSuchProgram,
         ];
         assert_eq!(
-            described,
-            codes.map(|exit| (exit as u8, exit.name().to_owned()))
+            listed,
+            reasons.map(|reason| (reason.exit_code(), reason.name()))
         );
     }
 }

@@ -8,7 +8,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::{queue, to_stderr};
 
 /// The log filter for libraries. The DNS library (all names begin with `hickory`) and `h2` log each
@@ -36,7 +36,7 @@ pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
         .parse::<Targets>()
         .map_err(|error| {
             CliError::new(
-                ExitCode::InvalidArgument,
+                ErrorReason::InvalidArgument,
                 format!("TRIMTAB_LOG is {directives:?}: {error}"),
             )
         })?;

@@ -36,7 +36,7 @@ use crate::commands::{
 };
 use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
-use crate::output::{Output, queue};
+use crate::output::{Output, heartbeat, queue};
 
 /// With mimalloc, a registration takes about a tenth less processor time than with the allocator of
 /// the system.
@@ -150,7 +150,7 @@ enum Command {
     /// Watch a small shop ship good and bad releases, on this machine
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::DemoArgs),
-    /// List the exit codes, and the codes of errors in JSON
+    /// List exit codes and JSON error reasons
     #[command(after_help = format!("{EXIT_CODES_HELP}\n\nExamples:\n  trimtab exit-codes"))]
     ExitCodes,
     /// Print a completion script for a shell
@@ -207,14 +207,18 @@ fn conclude(
     work: impl Future<Output = Result<impl Termination, CliError>>,
 ) -> process::ExitCode {
     let result = match runtime {
-        Ok(runtime) => runtime.block_on(work),
+        Ok(runtime) => {
+            // The heartbeat stops when the runtime is dropped, so an error is always the last line.
+            runtime.spawn(heartbeat::run(output));
+            runtime.block_on(work)
+        }
         Err(error) => Err(error.into()),
     };
     match result {
         Ok(termination) => termination.report(),
         Err(error) => {
             output.error(&error);
-            error.exit().into()
+            error.reason().into()
         }
     }
 }

@@ -14,7 +14,7 @@ use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::{GetReplicaIdRequest, GetReplicaIdResponse};
 
 use crate::args::GlobalArgs;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 /// How long a name or a replica may take to answer. A replica that hangs delays each command by
 /// this time.
@@ -44,7 +44,7 @@ pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
 
     match conflict(&answers) {
         None => Ok(()),
-        Some(conflict) => Err(CliError::new(ExitCode::Refused, conflict).hint(
+        Some(conflict) => Err(CliError::new(ErrorReason::Refused, conflict).hint(
             "repeat the command with the --endpoints of one cluster. docs/guides/recovery.md says how to make one cluster of them",
         )),
     }

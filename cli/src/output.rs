@@ -2,6 +2,7 @@
 
 pub(crate) mod alarm;
 pub(crate) mod format;
+pub(crate) mod heartbeat;
 pub(crate) mod instance;
 pub(crate) mod live;
 pub(crate) mod queue;
@@ -15,7 +16,7 @@ use std::io::{self, IsTerminal, Write};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::live::Live;
 use crate::output::table::{BAD, FAINT, NOTICE};
 
@@ -104,7 +105,7 @@ impl Output {
     /// continues, because its exit code may depend on a wait or a check that follows.
     pub(crate) fn text(self, text: &str) -> Result<(), CliError> {
         match to_stdout(text) {
-            Err(error) if error.exit() == ExitCode::BrokenPipe => Ok(()),
+            Err(error) if error.reason() == ErrorReason::BrokenPipe => Ok(()),
             result => result,
         }
     }
@@ -167,8 +168,22 @@ impl Output {
         }
     }
 
-    /// Replaces the progress line. It is printed only if stderr is a terminal.
+    /// Appends a progress line to stderr, in either format.
+    pub(crate) fn log_progress(self, text: &str) {
+        match self.format {
+            Format::Table => self.note(text),
+            Format::Json => to_stderr(&format!("{}\n", json!({ "progress": text.trim() }))),
+        }
+    }
+
+    /// Updates the status of a wait. A terminal shows it immediately; logs get it with the next
+    /// [`heartbeat`].
     pub(crate) fn progress(self, text: &str) {
+        heartbeat::set_status(text);
+        self.draw_progress(text);
+    }
+
+    fn draw_progress(self, text: &str) {
         if self.attended {
             // This bypasses the colour filter, which would remove the control sequence.
             let mut stderr = io::stderr().lock();
@@ -182,7 +197,7 @@ impl Output {
 
     /// Prints an error. Prints nothing if the reader of stdout closed the pipe.
     pub(crate) fn error(self, error: &CliError) {
-        if error.exit() == ExitCode::BrokenPipe {
+        if error.reason() == ErrorReason::BrokenPipe {
             return;
         }
         if self.is_json() {
@@ -201,10 +216,11 @@ fn to_json<T: Serialize>(value: &T, pretty: bool) -> Result<String, CliError> {
     } else {
         serde_json::to_string(value)
     };
-    result.map_err(|error| CliError::new(ExitCode::Failed, format!("cannot write JSON: {error}")))
+    result
+        .map_err(|error| CliError::new(ErrorReason::Failed, format!("cannot write JSON: {error}")))
 }
 
-/// Writes to stdout. A closed pipe becomes [`ExitCode::BrokenPipe`], so that `trimtab watch ... |
+/// Writes to stdout. A closed pipe becomes [`ErrorReason::BrokenPipe`], so that `trimtab watch ... |
 /// head` ends without an error message.
 fn to_stdout(text: &str) -> Result<(), CliError> {
     if let Some(queue) = queue::STDOUT.get() {
@@ -218,7 +234,7 @@ fn to_stdout(text: &str) -> Result<(), CliError> {
         .and_then(|()| stdout.flush());
     match result {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            Err(CliError::new(ExitCode::BrokenPipe, "stdout was closed"))
+            Err(CliError::new(ErrorReason::BrokenPipe, "stdout was closed"))
         }
         result => Ok(result?),
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use trimtab_proto::v1::RouteChange;
 
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::author;
 use crate::output::rules;
 
@@ -36,7 +36,7 @@ pub(crate) async fn check_routes(
                 author(context.uses_tls, &newer.identity, &newer.actor, "")
             );
             let hint = format!("`trimtab history {service}` shows both");
-            return Err(CliError::new(ExitCode::Replaced, message).hint(hint));
+            return Err(CliError::new(ErrorReason::Replaced, message).hint(hint));
         }
     }
     Ok(())

@@ -8,8 +8,9 @@ use trimtab_admin::AdminClient;
 use trimtab_proto::v1::{AcksResponse, Laggard};
 
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_duration};
+use crate::output::heartbeat;
 use crate::output::table::{NOTHING, Table};
 use crate::signals::asked_to_stop;
 
@@ -53,6 +54,9 @@ pub(crate) async fn for_acks(
     check: impl AsyncFn() -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let output = context.output;
+    heartbeat::set_status(&format!(
+        "revision {revision} has not been acknowledged yet"
+    ));
     let acks = collect(
         &context.admin,
         services,
@@ -74,7 +78,7 @@ pub(crate) async fn for_acks(
         replaced = replaced => replaced,
         () = interrupted => {
             let message = format!("interrupted: not all callers confirmed revision {revision}");
-            Err(CliError::new(ExitCode::WaitTimeout, message).hint(HINT))
+            Err(CliError::new(ErrorReason::WaitTimeout, message).hint(HINT))
         }
     };
     output.clear_progress();
@@ -145,7 +149,7 @@ fn no_answer(revision: u64, elapsed: Duration, why: Option<String>) -> CliError 
     let message = format!(
         "the change is made (revision {revision}), but no replica said within {after} which callers use it{why}"
     );
-    CliError::new(ExitCode::WaitTimeout, message).hint(HINT)
+    CliError::new(ErrorReason::WaitTimeout, message).hint(HINT)
 }
 
 // === impl AckReport ===
@@ -192,7 +196,7 @@ impl AckReport {
         if !self.progress.laggards.is_empty() {
             output.note(&laggard_table(&self.progress.laggards));
         }
-        Err(CliError::new(ExitCode::WaitTimeout, self.failure())
+        Err(CliError::new(ErrorReason::WaitTimeout, self.failure())
             .hint(HINT)
             .report("acks", &self))
     }

@@ -98,6 +98,19 @@ impl Done {
         assert_eq!(self.code, Some(0), "{}{}", self.stdout, self.stderr);
         serde_json::from_str(&self.stdout).unwrap_or_else(|_| panic!("{}", self.stdout))
     }
+
+    /// Asserts that a command run with `--output json` failed, and returns its `error` object.
+    ///
+    /// # Panics
+    /// If the exit code or reason differs, or the last line on stderr is not a JSON error.
+    #[track_caller]
+    pub fn assert_error(&self, code: i32, reason: &str) -> Value {
+        assert_eq!(self.code, Some(code), "{}{}", self.stdout, self.stderr);
+        let line = self.stderr.lines().next_back().unwrap_or_default();
+        let document: Value = serde_json::from_str(line).unwrap_or_default();
+        assert_eq!(document["error"]["reason"], reason, "{}", self.stderr);
+        document["error"].clone()
+    }
 }
 
 /// A running program. Dropping this value kills the program. Its stdin closes when the test process

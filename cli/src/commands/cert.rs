@@ -11,7 +11,7 @@ use trimtab_tls::issue::{Authority, Issued, OpenDirectory};
 use trimtab_tls::{Credentials, Role, RoleMapping, TlsError};
 
 use crate::args::{GlobalArgs, positive_duration};
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 use crate::output::format::format_time;
 use crate::registration_args::check_service;
@@ -156,7 +156,7 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Resul
         Verb::Show(args) => match args.directory.as_deref().or(global.tls_dir()) {
             Some(directory) => show(directory, output),
             None => Err(CliError::new(
-                ExitCode::Usage,
+                ErrorReason::Usage,
                 "name a directory, or set --tls or TRIMTAB_TLS",
             )),
         },
@@ -170,7 +170,7 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
             "{} needs a host name, for clients that verify it",
             args.role
         );
-        return Err(CliError::new(ExitCode::Usage, message)
+        return Err(CliError::new(ErrorReason::Usage, message)
             .hint("name all hosts of the replica, as in the certificate that this replaces: --host registry-1"));
     }
 
@@ -216,7 +216,7 @@ fn check_replacement(
             "{directory}/{CA_FILE} does not have the CA of {}, so others may refuse the certificate",
             args.ca.display()
         );
-        return Err(CliError::new(ExitCode::Refused, message)
+        return Err(CliError::new(ErrorReason::Refused, message)
             .hint("name the right CA with --ca, or first add it to all ca.crt: docs/guides/certificates.md"));
     }
 
@@ -232,7 +232,7 @@ fn check_replacement(
     {
         let message = format!("{directory} has the certificate of {}", previous.identity());
         return Err(
-            CliError::new(ExitCode::Refused, message).hint("name another directory with --out")
+            CliError::new(ErrorReason::Refused, message).hint("name another directory with --out")
         );
     }
 
@@ -244,7 +244,7 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
     let ca = args.out.join("ca");
     let authority = Authority::new().map_err(failed)?;
     authority.write(&ca).map_err(|error| {
-        CliError::new(ExitCode::Failed, format!("{}: {error}", ca.display()))
+        CliError::new(ErrorReason::Failed, format!("{}: {error}", ca.display()))
             .hint("if there is a CA already, `trimtab cert issue` makes more certificates")
     })?;
 
@@ -292,7 +292,7 @@ pub(crate) fn issue(
     issued.map_err(|error| {
         let hosts = hosts.join(", ");
         CliError::new(
-            ExitCode::InvalidArgument,
+            ErrorReason::InvalidArgument,
             format!("no certificate for {role} at {hosts}: {error}"),
         )
     })
@@ -301,7 +301,7 @@ pub(crate) fn issue(
 /// The error when the files of a certificate cannot be written.
 pub(crate) fn not_written(directory: &Path) -> impl FnOnce(io::Error) -> CliError {
     let directory = directory.display();
-    move |error| CliError::new(ExitCode::Failed, format!("{directory}: {error}"))
+    move |error| CliError::new(ErrorReason::Failed, format!("{directory}: {error}"))
 }
 
 fn show(directory: &Path, output: Output) -> Result<(), CliError> {
@@ -372,9 +372,9 @@ fn user_name() -> String {
 }
 
 fn invalid(error: TlsError) -> CliError {
-    CliError::new(ExitCode::InvalidArgument, error.to_string())
+    CliError::new(ErrorReason::InvalidArgument, error.to_string())
 }
 
 fn failed(error: impl std::error::Error) -> CliError {
-    CliError::new(ExitCode::Failed, error.to_string())
+    CliError::new(ErrorReason::Failed, error.to_string())
 }

@@ -6,7 +6,7 @@ use trimtab_admin::AdminClient;
 use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse};
 
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::table::{BAD, GOOD, NOTICE, wrapped};
 
 mod forecast;
@@ -19,7 +19,7 @@ With a service, it also checks its instances, callers, reports and metrics, and 
 queries. It then says what a rollout of this service would judge, and how long that would take at
 the present rate of calls.
 
-A cross marks a fault, and the exit code is then 11. An exclamation mark means that Trimtab works,
+A cross marks a fault, and the exit code is then 7. An exclamation mark means that Trimtab works,
 but could do more. The command changes nothing, and sends no event to the webhook.
 
 Examples:
@@ -145,7 +145,7 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
         .count();
     if failed > 0 {
         return Err(CliError::new(
-            ExitCode::Alarm,
+            ErrorReason::Alarm,
             format!("failed checks: {failed}"),
         ));
     }

@@ -6,14 +6,14 @@ use trimtab_proto::v1::{AddReplicaResponse, ClusterChange, Members, TransferLead
 
 use crate::args::AuthorArgs;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::{author, format_age};
 use crate::output::table::{PLAIN, wrapped};
 
 mod screen;
 
 pub(crate) const EXAMPLES: &str = "\
-`cluster status` ends with exit code 6 if the replica that answers knows no leader.
+`cluster status` ends with exit code 3 if the replica that answers knows no leader.
 
 The other commands return when the change is made. Only one change runs at a time. You can repeat a
 command safely. Before `add`, start the new replica with `trimtab serve --join`. Without a vote, a
@@ -172,10 +172,11 @@ async fn show_status(context: &Context) -> Result<(), CliError> {
     context.output.result(&status, screen::text)?;
 
     if !status.has_quorum {
-        return Err(
-            CliError::new(ExitCode::Unavailable, "no quorum: nothing can be changed")
-                .hint("start the replicas that are down, with their own data directories"),
-        );
+        return Err(CliError::new(
+            ErrorReason::Unavailable,
+            "no quorum: nothing can be changed",
+        )
+        .hint("start the replicas that are down, with their own data directories"));
     }
     context.note_if_stale(status.possibly_stale);
     Ok(())
@@ -194,7 +195,7 @@ fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
 /// them may already be made.
 fn readmission_error(error: Error) -> CliError {
     match &error {
-        Error::Deadline { .. } => CliError::new(ExitCode::OutcomeUnknown, error.to_string())
+        Error::Deadline { .. } => CliError::new(ErrorReason::OutcomeUnknown, error.to_string())
             .hint("repeat the command: it continues where it ended"),
         _ => error.into(),
     }

@@ -3,7 +3,7 @@
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -27,6 +27,6 @@ pub(crate) fn run(args: &CompletionsArgs, output: Output) -> Result<(), CliError
         &mut script,
     );
     let script = String::from_utf8(script)
-        .map_err(|_| CliError::new(ExitCode::Failed, "the completions are not text"))?;
+        .map_err(|_| CliError::new(ErrorReason::Failed, "the completions are not text"))?;
     output.text(&script)
 }

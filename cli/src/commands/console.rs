@@ -17,7 +17,7 @@ use trimtab_client::registry::Replicas;
 use self::proxy::Proxy;
 use crate::args::GlobalArgs;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 use crate::signals::asked_to_stop;
 
@@ -61,7 +61,7 @@ pub(crate) async fn run(
     let listen = args.listen;
     if !listen.ip().is_loopback() {
         let message = format!("--listen {listen} is no loopback address, and the proxy has no TLS");
-        let error = CliError::new(ExitCode::InvalidArgument, message);
+        let error = CliError::new(ErrorReason::InvalidArgument, message);
         return Err(error.hint("to use it from another machine, forward the port with ssh -L"));
     }
 
@@ -91,7 +91,7 @@ pub(crate) async fn start(
 ) -> Result<(String, impl Future<Output = io::Result<()>> + Send), CliError> {
     let listener = TcpListener::bind(listen).await.map_err(|error| {
         CliError::new(
-            ExitCode::Failed,
+            ErrorReason::Failed,
             format!("cannot listen on {listen}: {error}"),
         )
     })?;

@@ -23,7 +23,7 @@ use self::processes::Processes;
 use self::screen::Screen;
 use self::story::{Report, Story};
 use crate::args::GlobalArgs;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 use crate::signals::asked_to_stop;
 
@@ -104,7 +104,7 @@ pub(crate) async fn run(
         () = stopped => if args.stay {
             Ok(None)
         } else {
-            Err(CliError::new(ExitCode::Failed, interrupted))
+            Err(CliError::new(ErrorReason::Failed, interrupted))
         },
     };
 
@@ -121,7 +121,7 @@ pub(crate) async fn run(
         Ok(())
     } else {
         Err(CliError::new(
-            ExitCode::DemoFailed,
+            ErrorReason::DemoFailed,
             "the story did not go as told",
         ))
     }

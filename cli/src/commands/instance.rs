@@ -9,7 +9,7 @@ use trimtab_proto::v1::AdjustInstanceResponse;
 use crate::args::{ChangeArgs, positive_duration};
 use crate::change;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::instance::status_cell;
 use crate::output::table::Table;
 use crate::replaced;
@@ -120,7 +120,7 @@ async fn check_holds(context: &Context, made: &InstanceAdjustment) -> Result<(),
     let message = format!(
         "the change was made, and another one replaced it since: instance {id} is {status}, with capacity {capacity}"
     );
-    Err(CliError::new(ExitCode::Replaced, message))
+    Err(CliError::new(ErrorReason::Replaced, message))
 }
 
 fn table(outcome: &AdjustInstanceResponse) -> String {

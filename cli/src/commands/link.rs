@@ -23,7 +23,7 @@ use trimtab_proto::v1::SourceInstance;
 use trimtab_registry::source::SourceName;
 
 use crate::args::GlobalArgs;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::logging::{self, LogFormat};
 use crate::signals::asked_to_stop;
 
@@ -83,7 +83,7 @@ type InstanceSet = Arc<[SourceInstance]>;
 pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let name = format!("{PREFIX}{}", args.region.trim_start_matches(PREFIX));
     SourceName::parse(&name)
-        .map_err(|error| CliError::new(ExitCode::InvalidArgument, error.to_string()))?;
+        .map_err(|error| CliError::new(ErrorReason::InvalidArgument, error.to_string()))?;
 
     let local_replicas = global.replicas()?;
     let mut remote_replicas = Replicas::parse(&args.from)?;
@@ -129,7 +129,7 @@ async fn refuse_own_registry(from: &str, here: &AdminClient, there: &AdminClient
         match tokio::try_join!(here.cluster_id(), there.cluster_id()) {
             Ok((local_id, remote_id)) if local_id == remote_id => {
                 let message = format!("--from {from} names the registry of this region");
-                return CliError::new(ExitCode::InvalidArgument, message)
+                return CliError::new(ErrorReason::InvalidArgument, message)
                     .hint("name the other region with --from, and this one with --endpoints");
             }
             // The registries differ, as they should. Returning would end the link.

@@ -7,7 +7,7 @@ use clap::{Args, Command, CommandFactory};
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
 
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -29,7 +29,7 @@ pub(crate) fn run(args: &ManArgs, output: Output) -> Result<(), CliError> {
     let directory = args.directory.display();
     let pages = fs::create_dir_all(&args.directory)
         .and_then(|()| write_pages(&command, &args.directory))
-        .map_err(|error| CliError::new(ExitCode::Failed, format!("{directory}: {error}")))?;
+        .map_err(|error| CliError::new(ErrorReason::Failed, format!("{directory}: {error}")))?;
     output.result(&pages, |pages| {
         format!("{directory}: {} man pages\n", pages.len())
     })

@@ -11,7 +11,7 @@ use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, GroupWeight, 
 use crate::args::RecordArgs;
 use crate::change;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_duration};
 use crate::output::route::{self, route_line};
 use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, Table};
@@ -22,7 +22,7 @@ that its instances have reported, also if the release of the backup still runs.
 
 If they reported no route, and the route names a group without a ready instance, all calls go to the
 group that has ready instances. If several groups have some, the service is not changed. The command
-prints the commands to choose from, and ends with exit code 5.
+prints the commands to choose from, and ends with exit code 1.
 
 If they reported no route, a service is also not changed while instances of its group are suspect:
 they may come back. After a restore this ends in about a minute: then repeat the command.
@@ -94,7 +94,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     {
         let message = "instances are still registering after the restore; nothing was changed";
         let hint = format!("repeat the command in {}", format_duration(left));
-        return Err(CliError::new(ExitCode::Refused, message).hint(hint));
+        return Err(CliError::new(ErrorReason::Refused, message).hint(hint));
     }
 
     let mut services: Vec<Rerouted> = statuses.iter().filter_map(plan).collect();
@@ -118,7 +118,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     match report.services.iter().filter(is_open).count() {
         0 => Ok(()),
         open => Err(CliError::new(
-            ExitCode::Refused,
+            ErrorReason::Refused,
             format!("services not changed: {}", format_count(open as u64)),
         )),
     }

@@ -6,7 +6,7 @@ use trimtab_admin::change::{ChangeOptions, RollbackTarget, Undo};
 use crate::args::{ChangeArgs, service_groups};
 use crate::change;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::route::{open_calls, route_line};
 use crate::replaced;
 
@@ -24,8 +24,8 @@ A rollback of the canary of a rollout aborts that rollout, for all of its servic
 rollback takes the rollout over: it ends, and the weights are those of the rollback.
 
 If it is not clear which group is meant, nothing changes. The command prints the commands to choose
-from, and ends with exit code 5. If no instance of the earlier groups is ready or suspect, nothing
-changes, and the exit code is 12. --force overrules this.
+from, and ends with exit code 1. If no instance of the earlier groups is ready or suspect, nothing
+changes, and the exit code is 3. --force overrules this.
 
 Examples:
   trimtab rollback catalog --reason 'errors in v42'
@@ -82,7 +82,7 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
     // has the most of them.
     let is_made = match &result {
         Ok(()) => true,
-        Err(error) => error.exit() == ExitCode::WaitTimeout,
+        Err(error) => error.reason() == ErrorReason::WaitTimeout,
     };
     if is_made && args.change.waits() {
         warn_of_open_calls(context, &services).await;
@@ -120,7 +120,7 @@ fn targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {
         }
         (_, Some(_)) => {
             let message = "with --step or --to, name one service and no group";
-            Err(CliError::new(ExitCode::Usage, message))
+            Err(CliError::new(ErrorReason::Usage, message))
         }
         (words, None) => Ok(service_groups(words)?
             .into_iter()

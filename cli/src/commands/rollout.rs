@@ -28,7 +28,7 @@ A rollout of several services moves as one. Name any of its services to show or 
 Name the group too, so that a late command cannot steer the rollout of another release.
 
 Examples:
-  trimtab rollout start catalog v42           exit code 0: shipped, 17: rolled back, 18: held
+  trimtab rollout start catalog v42           exit code 0: shipped, 5: rolled back, 6: held
   trimtab rollout status                      live and recent rollouts
   trimtab rollout status catalog --watch
   trimtab rollout promote catalog v42         make the next step now

@@ -41,7 +41,7 @@ use crate::commands::run::log::Log;
 use crate::commands::run::process::Program;
 use crate::commands::run::readiness::Thresholds;
 use crate::commands::run::xds_relay::XdsRelay;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::logging::{self, LogFormat};
 use crate::output::Output;
 use crate::registration_args::RegistrationArgs;
@@ -222,7 +222,7 @@ impl RunArgs {
     /// Creates the plan. This reports all errors that can be found without the registry, before the
     /// program is started.
     fn plan(&self, global: &GlobalArgs, output: Output) -> Result<Plan, CliError> {
-        let invalid = |message: String| CliError::new(ExitCode::InvalidArgument, message);
+        let invalid = |message: String| CliError::new(ErrorReason::InvalidArgument, message);
         let address = match (&self.address, self.port) {
             (Some(address), _) => Address::parse(address),
             (None, port) => Address::new(&self.host, port.unwrap_or_default()),
@@ -282,7 +282,7 @@ impl RunArgs {
             Some(timeout) if delay > Some(timeout) => {
                 let message =
                     "--drain-delay is longer than --drain-timeout, which would end it early";
-                return Err(CliError::new(ExitCode::InvalidArgument, message)
+                return Err(CliError::new(ErrorReason::InvalidArgument, message)
                     .hint("leave --drain-timeout out, or raise it"));
             }
             Some(timeout) => timeout,

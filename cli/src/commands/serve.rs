@@ -11,7 +11,7 @@ use trimtab_server::config::{Config, ServeArgs};
 use trimtab_server::node::Node;
 
 use crate::args::GlobalArgs;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::logging::{self, LogFormat};
 use crate::output::{Output, queue};
 use crate::signals::{replica_asked_to_stop, stdin_lines};
@@ -79,7 +79,7 @@ pub(crate) async fn run(
     logging::start(LOG_DEFAULT, command.log_format)?;
 
     let invalid = |error: &dyn std::error::Error| {
-        CliError::new(ExitCode::InvalidArgument, with_causes(error))
+        CliError::new(ErrorReason::InvalidArgument, with_causes(error))
     };
     let settings = ServeArgs {
         tls: global.tls_dir().map(Into::into),
@@ -109,7 +109,7 @@ async fn run_replica(
     output: Output,
 ) -> Result<bool, CliError> {
     let failed =
-        |error: &dyn std::error::Error| CliError::new(ExitCode::Failed, with_causes(error));
+        |error: &dyn std::error::Error| CliError::new(ErrorReason::Failed, with_causes(error));
     let replica = config.id;
     let data_dir = config.data_dir.display().to_string();
 
@@ -145,7 +145,7 @@ async fn run_replica(
 
 /// Prints a line when the replica serves. Returns only if the replica fails.
 async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliError> {
-    let fatal = |reason: String| CliError::new(ExitCode::Failed, reason);
+    let fatal = |reason: String| CliError::new(ErrorReason::Failed, reason);
     node.ready().await.map_err(fatal)?;
 
     output.line(ready, |ready| {

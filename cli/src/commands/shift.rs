@@ -10,7 +10,7 @@ use trimtab_admin::percent::{Percent, WHOLE};
 use crate::args::ChangeArgs;
 use crate::change;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 pub(crate) const EXAMPLES: &str = "\
 Groups that are not named get no calls. The change is atomic: every caller sees all of it or none.
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: &ShiftArgs, context: &Context) -> Result<(), CliEr
 
 /// Converts shares to weights. Each group must have one share, and the sum must be 100 %.
 fn weights(shares: &[GroupShare]) -> Result<BTreeMap<String, u32>, CliError> {
-    let invalid = |message: String| CliError::new(ExitCode::InvalidArgument, message);
+    let invalid = |message: String| CliError::new(ErrorReason::InvalidArgument, message);
     let mut weights = BTreeMap::new();
     for GroupShare { group, share } in shares {
         let earlier = weights.insert(group.clone(), share.basis_points());

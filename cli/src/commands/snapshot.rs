@@ -18,7 +18,7 @@ use self::inspect::InspectArgs;
 use self::restore::RestoreArgs;
 use self::save::SaveArgs;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 pub(crate) const EXAMPLES: &str = "\
 A snapshot has the routes, groups, instances and histories of one revision. It can only be restored
@@ -75,7 +75,7 @@ fn read_file(path: &Path) -> Result<SnapshotFile, CliError> {
     read.map_err(failure)
 }
 
-/// Converts an error. Refusals have their own exit code.
+/// Converts an error. Refusals are reported with their own reason.
 fn failure(error: BackupError) -> CliError {
     let is_refusal = matches!(
         error,
@@ -84,10 +84,10 @@ fn failure(error: BackupError) -> CliError {
             | BackupError::TooFar { .. }
             | BackupError::Storage(StorageError::InUse { .. } | StorageError::NoLog { .. })
     );
-    let exit = if is_refusal {
-        ExitCode::Refused
+    let reason = if is_refusal {
+        ErrorReason::Refused
     } else {
-        ExitCode::Failed
+        ErrorReason::Failed
     };
-    CliError::new(exit, error.to_string())
+    CliError::new(reason, error.to_string())
 }

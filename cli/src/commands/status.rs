@@ -11,7 +11,7 @@ use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::v1::{Alarm, DescribeResponse, Rollout, Severity};
 
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_rate};
 use crate::output::rollout;
 use crate::output::table::{BAD, Cell, NOTHING, NOTICE, PLAIN, with_command};
@@ -38,7 +38,7 @@ Examples:
   trimtab status                              all services
   trimtab status catalog                      its groups, and callers that use an older route
   trimtab status catalog --watch              the same, every second
-  trimtab status --check > /dev/null          exit code 11 if there are alarms
+  trimtab status --check > /dev/null          exit code 7 if there are alarms
   trimtab status catalog --output json | jq '.groups[] | {name, errors, latency_p99_ms}'";
 
 #[derive(Debug, Args)]
@@ -54,7 +54,7 @@ pub(crate) struct StatusArgs {
     #[arg(long, conflicts_with = "check")]
     watch: bool,
 
-    /// Exit with code 11 if there are alarms
+    /// Exit with code 7 if there are alarms
     #[arg(long)]
     check: bool,
 }
@@ -80,7 +80,7 @@ pub(crate) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliE
     let alarms = shown.alarms();
     if args.check && alarms > 0 {
         let message = format!("alarms: {}", format_count(alarms as u64));
-        return Err(CliError::new(ExitCode::Alarm, message));
+        return Err(CliError::new(ErrorReason::Alarm, message));
     }
     Ok(())
 }

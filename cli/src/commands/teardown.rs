@@ -15,7 +15,7 @@ use trimtab_registry::plural::counted;
 use crate::args::{ChangeArgs, duration, positive_duration};
 use crate::change;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_duration};
 use crate::output::table::Table;
 
@@ -247,7 +247,7 @@ impl Retirement {
         }
         let remaining = counted(self.remaining.len(), "instance");
         let message = format!("{remaining} of {} still there after {elapsed}", args.group);
-        Err(CliError::new(ExitCode::WaitTimeout, message)
+        Err(CliError::new(ErrorReason::WaitTimeout, message)
             .hint("they continue to drain. Wait longer with --timeout")
             .report("retirement", self))
     }

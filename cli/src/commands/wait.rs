@@ -10,14 +10,14 @@ use trimtab_proto::v1::InstanceStatus;
 use trimtab_proto::view::ServiceView;
 
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_duration;
 
 /// The interval between checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) const EXAMPLES: &str = "\
-For deploy scripts, after the instances of a release were started. Ends with exit code 12 if they
+For deploy scripts, after the instances of a release were started. Ends with exit code 3 if they
 are not ready within --timeout. The service and the group need not exist yet.
 
 Examples:
@@ -93,7 +93,7 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             let after = format_duration(started.elapsed());
             let message = format!("{sentence} after {after}, {} must be", args.ready);
             let hint = format!("`trimtab resolve {}` lists its instances", args.service);
-            return Err(CliError::new(ExitCode::NotReady, message).hint(hint));
+            return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
         }
 
         output.progress(&format!("{sentence}, waiting for {}", args.ready));

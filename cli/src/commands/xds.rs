@@ -12,7 +12,7 @@ use self::tls::Files;
 use crate::actor;
 use crate::args::GlobalArgs;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 mod envoy;
 mod grpc;
@@ -122,7 +122,7 @@ pub(crate) async fn run(
     let Verb::Bootstrap(args) = &args.verb;
     if args.reader == Reader::Grpc && args.envoy != EnvoyArgs::default() {
         let cause = "--listen and the other options for Envoy do not apply to gRPC clients";
-        return Err(CliError::new(ExitCode::InvalidArgument, cause).hint("add --for envoy"));
+        return Err(CliError::new(ErrorReason::InvalidArgument, cause).hint("add --for envoy"));
     }
 
     let tls = Files::from_flags(global, args.envoy.secrets.as_deref())?;
@@ -183,7 +183,7 @@ fn check_grpc_servers(
         let cause = "with TLS, gRPC clients accept only one name for all replicas";
         let hint = "name it, for example --servers trimtab:7080. In DNS it needs the addresses of all replicas, and \
                     in their certificates it must be a host";
-        return Err(CliError::new(ExitCode::Refused, cause).hint(hint));
+        return Err(CliError::new(ErrorReason::Refused, cause).hint(hint));
     }
 
     context.output.warn(
@@ -206,7 +206,7 @@ fn write_bootstrap(
     };
     std::fs::write(path, text).map_err(|error| {
         CliError::new(
-            ExitCode::Failed,
+            ErrorReason::Failed,
             format!("cannot write {}: {error}", path.display()),
         )
     })

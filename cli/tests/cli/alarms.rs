@@ -55,10 +55,10 @@ fn release_that_fails_is_named_and_gets_no_more_calls() {
         &["status", "--check"][..],
         &["status", "catalog", "--check"],
     ] {
-        assert_eq!(registry.run(check).code, Some(11), "{check:?}");
+        assert_eq!(registry.run(check).code, Some(7), "{check:?}");
     }
-    let refused = registry.run(&["switch", "catalog", "v44"]);
-    assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+    let refused = registry.run(&["switch", "catalog", "v44", "--output=json"]);
+    refused.assert_error(1, "refused");
     assert!(refused.stderr.contains("--force"), "{}", refused.stderr);
     registry.json(&["switch", "catalog", "v44", "--force"]);
 }

@@ -185,8 +185,8 @@ fn cluster_moves_to_tls_and_back_without_a_failed_call() {
 
     stage.restart_replicas(&["TLS"]);
     stage.wait_for_calls("secure-caller");
-    let refused = stage.run(&["services", "--timeout", "2s"], None);
-    assert_eq!(refused.code, Some(9), "{}", refused.stderr);
+    let refused = stage.run(&["services", "--timeout", "2s", "--output=json"], None);
+    refused.assert_error(1, "unauthenticated");
 
     stage.restart_replicas(&["TLS", "--allow-plain-text"]);
     let plain_instance = stage.start_instance("plain-again", None);
@@ -269,8 +269,11 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
     let another = stage.start_caller("another", Some("service/shop"));
     stage.wait_for_calls("another");
     let old = stage.certificates.of("operator/ann");
-    let refused = stage.run(&["services", "--timeout", "2s"], Some(&old));
-    assert_eq!(refused.code, Some(9), "{}", refused.stderr);
+    let refused = stage.run(
+        &["services", "--timeout", "2s", "--output=json"],
+        Some(&old),
+    );
+    refused.assert_error(1, "unauthenticated");
     end(another);
     end(caller);
     assert_eq!(stage.calls.lock().unwrap().errors, [""; 0]);
@@ -308,7 +311,7 @@ fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
         status.stderr
     );
     let refused = stage.run(&switch, Some(&operator));
-    assert_eq!(refused.code, Some(10), "{}", refused.stderr);
+    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
     assert!(refused.stderr.contains("has expired"), "{}", refused.stderr);
     assert!(!refused.stderr.contains("may have"), "{}", refused.stderr);
 

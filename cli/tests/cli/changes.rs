@@ -7,11 +7,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind;
 use trimtab_proto::v1::{Hello, Subscribe, WatchRequest};
-use trimtab_tests::process::Process;
+use trimtab_tests::process::{Process, log_file};
 use trimtab_tests::registry::Registry;
 
 use crate::golden;
-use crate::process::{SHORT_TIMEOUT, start_registry};
+use crate::process::{SHORT_TIMEOUT, start_registry, trimtab};
 
 /// Registers one instance of v41 and one of v42 in `catalog`. v41 has all calls, v42 is dark.
 fn registry() -> (Registry, Vec<Process>) {
@@ -118,8 +118,14 @@ fn policy_change_is_printed_and_in_history_and_status() {
         "{}",
         again.stderr
     );
-    let late = registry.run(&[&asked[..], &["--defaults", "--expect-revision", "1"]].concat());
-    assert_eq!(late.code, Some(13), "{}", late.stderr);
+    let late = registry.run(
+        &[
+            &asked[..],
+            &["--defaults", "--expect-revision", "1", "--output=json"],
+        ]
+        .concat(),
+    );
+    late.assert_error(1, "conflict");
 
     let history = registry.run(&["history", "catalog", "--limit", "1"]).stdout;
     let told = "policy: balancing least-loaded, subset all -> balancing round-robin, subset 50";
@@ -167,19 +173,19 @@ fn concurrent_changes_of_different_settings_all_hold() {
 fn a_policy_out_of_range_is_refused_with_field_value_and_rule() {
     let (registry, _held) = registry();
     let refused = registry.run(&["policy", "catalog", "--slow-start", "2h"]);
-    assert_eq!(refused.code, Some(3));
+    assert_eq!(refused.code, Some(2));
     let said = "--slow-start must be 0 ms to 1 h, but is \"2 h\"";
     assert!(refused.stderr.contains(said), "{}", refused.stderr);
-    let unknown = registry.run(&["policy", "nobody", "--slow-start", "2s"]);
-    assert_eq!(unknown.code, Some(4), "{}", unknown.stderr);
+    let unknown = registry.run(&["policy", "nobody", "--slow-start", "2s", "--output=json"]);
+    unknown.assert_error(1, "not_found");
 }
 
 #[test]
 fn a_group_that_cannot_carry_the_calls_is_refused_with_the_numbers() {
     let (registry, _held) = registry();
     let _second = registry.register("catalog", "v41", "a2", "127.0.0.1:9003");
-    let done = registry.run(&["switch", "catalog", "v42"]);
-    assert_eq!(done.code, Some(12));
+    let done = registry.run(&["switch", "catalog", "v42", "--output=json"]);
+    done.assert_error(3, "not_ready");
     assert!(done.stderr.contains("v42"), "{}", done.stderr);
     assert!(done.stderr.contains("200"), "{}", done.stderr);
     let forced = registry.run(&["switch", "catalog", "v42", "--force"]);
@@ -193,10 +199,17 @@ fn wait_ends_when_enough_instances_are_ready() {
     let (registry, _held) = registry();
     let early = ["wait", "catalog", "v42", "--ready", "2"];
     let early = registry.run(&[&early[..], &["--timeout", SHORT_TIMEOUT]].concat());
-    assert_eq!(early.code, Some(12), "{}", early.stderr);
+    assert_eq!(early.code, Some(3), "{}", early.stderr);
     assert!(early.stderr.contains("1 ready"), "{}", early.stderr);
-    let unknown = registry.run(&["wait", "cart", "v1", "--timeout", SHORT_TIMEOUT]);
-    assert_eq!(unknown.code, Some(12), "{}", unknown.stderr);
+    let unknown = registry.run(&[
+        "wait",
+        "cart",
+        "v1",
+        "--timeout",
+        SHORT_TIMEOUT,
+        "--output=json",
+    ]);
+    unknown.assert_error(3, "not_ready");
 
     let mut waits = registry.start_command(&["wait", "catalog", "v42", "--ready", "2"]);
     let _second = registry.register("catalog", "v42", "b2", "127.0.0.1:9003");
@@ -214,7 +227,7 @@ fn outdated_expected_revision_is_refused_with_the_newer_change() {
     };
     assert_eq!(expect(&revision).code, Some(0));
     let late = expect(&revision);
-    assert_eq!(late.code, Some(13));
+    assert_eq!(late.code, Some(1));
     let current = registry.json(&["history", "catalog"])[0]["revision"].to_string();
     let change = format!("its last change was a canary by ann at revision {current}");
     assert!(late.stderr.contains(&change), "{}", late.stderr);
@@ -227,11 +240,11 @@ fn a_change_with_the_same_id_is_made_once() {
     let first = registry.json(&canary);
     registry.json(&["rollback", "catalog"]);
     let again = registry.run(&[&canary[..], &["--output", "json"]].concat());
-    assert_eq!(again.code, Some(14), "{}", again.stderr);
+    assert_eq!(again.code, Some(1), "{}", again.stderr);
     let told: Value = serde_json::from_str(&again.stdout).unwrap();
     assert_eq!(told["revision"], first["revision"]);
-    let error: Value = serde_json::from_str(&again.stderr).unwrap();
-    assert_eq!(error["error"]["code"], "replaced");
+    let error: Value = serde_json::from_str(again.stderr.lines().last().unwrap()).unwrap();
+    assert_eq!(error["error"]["reason"], "replaced");
     let history = registry.json(&["history", "catalog"]);
     assert_eq!(history[0]["kind"], "rollback");
 }
@@ -244,18 +257,18 @@ fn caller_without_ack_is_named() {
     registry.until(&["status", "catalog"], watched);
     let wait = ["--wait", "--timeout", SHORT_TIMEOUT];
     let done = registry.run(&[&["canary", "catalog", "v42"], &wait[..]].concat());
-    assert_eq!(done.code, Some(7), "{}", done.stderr);
+    assert_eq!(done.code, Some(4), "{}", done.stderr);
     assert!(done.stderr.contains("web-12/4711"), "{}", done.stderr);
     assert!(done.stderr.contains("0 of 1 callers"), "{}", done.stderr);
 
     let json = ["--output", "json"];
     let rollback = ["rollback", "catalog"];
     let done = registry.run(&[&rollback[..], &wait, &json].concat());
-    assert_eq!(done.code, Some(7));
+    assert_eq!(done.code, Some(4));
     let made: Value = serde_json::from_str(&done.stdout).unwrap();
     assert_eq!(made["changes"][0]["kind"], "rollback");
-    let error: Value = serde_json::from_str(&done.stderr).unwrap();
-    assert_eq!(error["error"]["code"], "wait_timeout");
+    let error: Value = serde_json::from_str(done.stderr.lines().last().unwrap()).unwrap();
+    assert_eq!(error["error"]["reason"], "wait_timeout");
     assert_eq!(error["acks"]["complete"], false);
     let laggard = &error["acks"]["laggards"][0];
     assert_eq!(laggard["caller_id"], "laggard");
@@ -271,13 +284,20 @@ fn caller_without_ack_is_named() {
         "--timeout",
         "60s",
     ];
-    let mut waits = registry.start_command(&waits);
+    let directory = tempfile::tempdir().unwrap();
+    let mut command = trimtab(&waits);
+    command
+        .args(["--endpoints", &registry.endpoints()])
+        .stderr(log_file("switch", directory.path()));
+    let mut waits = Process::start_with_lines_and_stderr("switch", command);
     assert!(waits.line().contains("AFTER"));
     registry.json(&["rollback", "catalog"]);
-    assert_eq!(waits.wait().code(), Some(14));
+    assert_eq!(waits.wait().code(), Some(1));
+    let stderr = std::fs::read_to_string(directory.path().join("switch.log")).unwrap();
+    assert!(stderr.contains("is replaced by"), "{stderr}");
 
     let guarded = registry.run(&["teardown", "catalog", "v42", "--quiet", "0s"]);
-    assert_eq!(guarded.code, Some(5));
+    assert_eq!(guarded.code, Some(1));
     assert!(guarded.stderr.contains("web-12/4711"), "{}", guarded.stderr);
 }
 
@@ -374,8 +394,8 @@ fn release_is_taken_back_whole_and_once() {
     let back = ask(&["rollback", "catalog", "v42"]);
     let said = "the calls to catalog go to v41 100%";
     assert!(back.stderr.contains(said), "{}", back.stderr);
-    let refused = registry.run(&["rollback", "catalog", "v41"]);
-    assert_eq!(refused.code, Some(5));
+    let refused = registry.run(&["rollback", "catalog", "v41", "--output=json"]);
+    refused.assert_error(1, "refused");
     // It does not offer the release that was rolled back.
     assert!(!refused.stderr.contains("v42"), "{}", refused.stderr);
     let usage = registry.run(&["rollback", "catalog", "v42", "--step"]);
@@ -383,8 +403,8 @@ fn release_is_taken_back_whole_and_once() {
 
     ask(&["switch", "catalog", "v42", "--retry"]);
     assert_eq!(held.remove(0).terminate(), Some(0));
-    let unready = registry.run(&["rollback", "catalog"]);
-    assert_eq!(unready.code, Some(12), "{}", unready.stderr);
+    let unready = registry.run(&["rollback", "catalog", "--output=json"]);
+    unready.assert_error(3, "not_ready");
     assert_eq!(weights(), json!({"v42": 10_000}));
 }
 
@@ -404,8 +424,8 @@ fn rollback_to_a_revision_restores_its_route() {
         found
     );
     for unknown in ["1", "99999"] {
-        let refused = registry.run(&["rollback", "catalog", "--to", unknown]);
-        assert_eq!(refused.code, Some(4), "{}", refused.stderr);
+        let refused = registry.run(&["rollback", "catalog", "--to", unknown, "--output=json"]);
+        refused.assert_error(1, "not_found");
     }
 }
 
@@ -425,8 +445,8 @@ fn drained_instance_is_reported_as_drained_until_undrained() {
     let history = registry.json(&["history", "catalog", "--limit", "2"]);
     assert_eq!(history[0]["kind"], "undrain");
     assert_eq!(history[1]["subject"], "a1");
-    let nobody = registry.run(&["instance", "drain", "catalog", "z9"]);
-    assert_eq!(nobody.code, Some(4));
+    let nobody = registry.run(&["instance", "drain", "catalog", "z9", "--output=json"]);
+    nobody.assert_error(1, "not_found");
 }
 
 #[test]
@@ -464,14 +484,21 @@ fn drained_instance_stays_drained_over_a_restart_for_the_given_time() {
 #[test]
 fn instances_of_torn_down_group_deregister() {
     let (registry, mut held) = registry();
-    let weighted = registry.run(&["teardown", "catalog", "v41", "--quiet", "0s"]);
-    assert_eq!(weighted.code, Some(5));
+    let weighted = registry.run(&[
+        "teardown",
+        "catalog",
+        "v41",
+        "--quiet",
+        "0s",
+        "--output=json",
+    ]);
+    weighted.assert_error(1, "refused");
     registry.json(&["switch", "catalog", "v42"]);
     let torn = registry.json(&["teardown", "catalog", "v41", "--quiet", "0s", "--wait"]);
     golden::check_json("teardown.json", &torn);
     // Teardown asks the `trimtab register` process to end. The process exits with code 0.
     assert_eq!(held.remove(0).wait().code(), Some(0));
-    let gone = registry.run(&["rollback", "catalog"]);
-    assert_eq!(gone.code, Some(5));
+    let gone = registry.run(&["rollback", "catalog", "--output=json"]);
+    gone.assert_error(1, "refused");
     assert!(gone.stderr.contains("v41"), "{}", gone.stderr);
 }

@@ -13,7 +13,7 @@ fn check_names_what_is_missing_until_it_is_there() {
     let server = registry.start_command(&["demo", "server", "catalog", "v1", "a"]);
     server.line();
     let alone = registry.run(&["check", "catalog"]);
-    assert_eq!(alone.code, Some(11), "{}", alone.stdout);
+    assert_eq!(alone.code, Some(7), "{}", alone.stdout);
     for text in [
         "× callers: no caller of catalog",
         "! webhook: none is set",

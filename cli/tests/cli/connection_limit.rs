@@ -60,8 +60,8 @@ fn client_that_leaks_connections_is_refused_before_the_replica_runs_out_of_files
         leaked.push(connection);
     }
     assert_eq!(leaked.len(), 48);
-    let refused = here(&["services", "--timeout", "200ms"]);
-    assert_eq!(refused.code, Some(6), "{}", refused.stderr);
+    let refused = here(&["services", "--timeout", "200ms", "--output=json"]);
+    refused.assert_error(3, "unavailable");
 
     // When connections close, the replica accepts new ones at once. `cluster status` shows the
     // limit.
@@ -86,10 +86,15 @@ fn silent_connections_are_closed_to_admit_others() {
     let silent: Vec<TcpStream> = (0..48)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
-    let services = |timeout: &str| run(&["services", "--timeout", timeout, "--endpoints", address]);
-    let refused = services("200ms");
-    assert_eq!(refused.code, Some(6), "{}", refused.stderr);
-    let told = services("60s");
+    let refused = run(&[
+        "services",
+        "--timeout=200ms",
+        "--output=json",
+        "--endpoints",
+        address,
+    ]);
+    refused.assert_error(3, "unavailable");
+    let told = run(&["services", "--timeout=60s", "--endpoints", address]);
     assert_eq!(told.code, Some(0), "{}", told.stderr);
     drop(silent);
 }

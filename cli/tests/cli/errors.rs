@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::harness::Harness;
+use trimtab_tests::process::Process;
 
-use crate::process::{TRIMTAB, run, start, start_registry};
+use crate::process::{TRIMTAB, run, start_registry, trimtab};
 
 #[test]
 fn an_unreadable_command_line_is_usage() {
@@ -25,7 +25,7 @@ fn an_unreadable_command_line_is_usage() {
 #[test]
 fn shares_that_do_not_sum_to_100_percent_are_refused_without_a_request() {
     let done = run(&["shift", "catalog", "v41=90", "v42=5"]);
-    assert_eq!(done.code, Some(3));
+    assert_eq!(done.code, Some(2));
     assert_eq!(
         done.stderr,
         "error: the shares sum to 95%; they must sum to 100%\n"
@@ -37,7 +37,7 @@ fn shares_that_do_not_sum_to_100_percent_are_refused_without_a_request() {
 fn unreachable_registry_is_unavailable_and_named() {
     let nowhere = unused_address().to_string();
     let done = run(&["status", "--endpoints", &nowhere, "--timeout", "300ms"]);
-    assert_eq!(done.code, Some(6));
+    assert_eq!(done.code, Some(3));
     assert!(done.stderr.starts_with("error: "), "{}", done.stderr);
     assert!(done.stderr.contains(&nowhere), "{}", done.stderr);
     assert!(done.stderr.contains("hint: "), "{}", done.stderr);
@@ -49,8 +49,18 @@ fn registry_that_waits_for_founders_is_unavailable_and_names_them() {
     registry.launch(1);
     let address = &registry.address(1);
     wait_until("replica 1 to listen", || TcpStream::connect(address).ok());
-    let done = registry.run_at(&[1], &["switch", "catalog", "v42", "--timeout", "3s"]);
-    assert_eq!(done.code, Some(6), "{}", done.stderr);
+    let done = registry.run_at(
+        &[1],
+        &[
+            "switch",
+            "catalog",
+            "v42",
+            "--timeout",
+            "3s",
+            "--output=json",
+        ],
+    );
+    done.assert_error(3, "unavailable");
     assert!(done.stderr.contains("replicas 2, 3"), "{}", done.stderr);
 }
 
@@ -62,7 +72,7 @@ fn a_registry_without_a_quorum_is_unavailable() {
     registry.kill(2);
     registry.kill(3);
     let done = registry.run_at(&[1], &["switch", "catalog", "v42", "--timeout", "5s"]);
-    assert_eq!(done.code, Some(6), "{}", done.stderr);
+    assert_eq!(done.code, Some(3), "{}", done.stderr);
     let told: Vec<&str> = done
         .stderr
         .lines()
@@ -110,18 +120,31 @@ fn every_command_gives_up_after_its_timeout() {
         &["snapshot", "save", file.to_str().unwrap()],
         &["register", "catalog", "v41", "127.0.0.1:1"],
     ];
-    let limits = ["--timeout", "1s", "--endpoints", &endpoint];
+    let limits = ["--timeout", "1s", "--output=json", "--endpoints", &endpoint];
     let started = Instant::now();
-    let held = commands.map(|command| (command, start(&[command, &limits[..]].concat())));
-    for (command, mut process) in held {
+    let held = commands.map(|command| {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let mut child = trimtab(&[command, &limits[..]].concat());
+        child.stderr(log.reopen().unwrap());
+        let process = Process::start_with_lines_and_stderr(&command.join(" "), child);
+        (command, process, log)
+    });
+    for (command, mut process, log) in held {
         // The first request of these commands is the change itself. So the registry may have made
         // the change.
         let may_be_made = match command {
             ["cluster", what, ..] => *what != "status",
             _ => command[0] == "register",
         };
-        let expected = if may_be_made { 16 } else { 6 };
-        assert_eq!(process.wait().code(), Some(expected), "{command:?}");
+        let reason = if may_be_made {
+            "outcome_unknown"
+        } else {
+            "unavailable"
+        };
+        assert_eq!(process.wait().code(), Some(3), "{command:?}");
+        let stderr = std::fs::read_to_string(log.path()).unwrap();
+        let expected = format!(r#""reason":"{reason}""#);
+        assert!(stderr.contains(&expected), "{command:?}: {stderr}");
         // All commands run at the same time, so the limit is higher than their timeout.
         let elapsed = started.elapsed();
         assert!(elapsed < Duration::from_secs(8), "{command:?}: {elapsed:?}");
@@ -172,7 +195,7 @@ fn lose_answers_from(id: &'static str, registry: &str) -> String {
 }
 
 #[test]
-fn change_without_a_response_exits_with_16() {
+fn change_without_a_response_has_an_unknown_outcome() {
     let registry = start_registry();
     let _instances = [
         registry.register("catalog", "v41", "a1", "127.0.0.1:9001"),
@@ -189,10 +212,8 @@ fn change_without_a_response_exits_with_16() {
         &endpoint,
     ];
     let lost = run(&[&change[..], &lost[..]].concat());
-    assert_eq!(lost.code, Some(16), "{}", lost.stderr);
-    let error: Value = serde_json::from_str(&lost.stderr).unwrap();
-    assert_eq!(error["error"]["code"], "outcome_unknown");
-    let hint = error["error"]["hints"][0].as_str().unwrap();
+    let error = lost.assert_error(3, "outcome_unknown");
+    let hint = error["hints"][0].as_str().unwrap();
     assert!(hint.contains("--request-id deploy-42"), "{hint}");
     // The registry made the change once. The repeated command does not make it again.
     let again = registry.json(&change);
@@ -204,7 +225,7 @@ fn change_without_a_response_exits_with_16() {
 #[test]
 fn malformed_endpoint_is_an_invalid_argument() {
     let done = run(&["services", "--endpoints", "localhost"]);
-    assert_eq!(done.code, Some(3));
+    assert_eq!(done.code, Some(2));
     assert!(done.stderr.contains("has no port"), "{}", done.stderr);
 }
 
@@ -212,10 +233,8 @@ fn malformed_endpoint_is_an_invalid_argument() {
 fn errors_are_json_with_output_json() {
     let registry = start_registry();
     let done = registry.run(&["status", "nothing-here", "--output", "json"]);
-    assert_eq!(done.code, Some(4));
-    let error: Value = serde_json::from_str(&done.stderr).unwrap();
-    assert_eq!(error["error"]["code"], "not_found");
-    let message = error["error"]["message"].as_str().unwrap();
+    let error = done.assert_error(1, "not_found");
+    let message = error["message"].as_str().unwrap();
     assert!(message.contains("nothing-here"), "{message}");
     assert_eq!(done.stdout, "");
 }
@@ -224,7 +243,7 @@ fn errors_are_json_with_output_json() {
 fn invalid_name_is_quoted_with_its_rule() {
     let registry = start_registry();
     let done = registry.run(&["switch", "catalog", "V 42"]);
-    assert_eq!(done.code, Some(3));
+    assert_eq!(done.code, Some(2));
     assert!(done.stderr.contains("\"V 42\""), "{}", done.stderr);
     assert!(done.stderr.contains("[A-Za-z0-9._-]"), "{}", done.stderr);
 }
@@ -237,9 +256,9 @@ fn closed_stdout_does_not_hide_the_exit_code() {
     let endpoints = format!("--endpoints={}", registry.endpoints());
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let mut check = crate::process::trimtab(&["status", "catalog", "--check", &endpoints]);
+    let mut check = trimtab(&["status", "catalog", "--check", &endpoints]);
     assert_eq!(
         check.stdout(writer).output().unwrap().status.code(),
-        Some(11)
+        Some(7)
     );
 }

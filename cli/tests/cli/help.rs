@@ -15,12 +15,36 @@ Generated from `--help`. Each command also takes the [global options](#global-op
 
 const EXIT_CODES: &str = "# Exit codes
 
-Generated from `trimtab exit-codes`. The first word is the `code` of the error in JSON.
-[In an emergency](../guides/emergency.md) says what to do.
+The exit code tells a script what to do next. The tables are generated from `trimtab exit-codes`,
+with the error reasons in parentheses. For recovery steps, see
+[In an emergency](../guides/emergency.md).
 
 | code | meaning |
 |---|---|
 ";
+
+const EXIT_CODES_FOOTER: &str = r#"
+After `outcome_unknown`, the change may already have been applied. If the error suggests a
+`--request-id`, retry with it so that the change is applied at most once. `conflict` means that
+another change got in first and yours was not applied; `replaced` means that yours was applied and
+then overwritten.
+
+## JSON errors and progress
+
+With `--output json`, stdout contains only the result. Progress, warnings and errors go to stderr,
+one JSON object per line, alongside any output from a `--check` command. Long waits print a
+heartbeat every 30 seconds so that CI systems don't kill the job for inactivity.
+
+If the command fails, the error is the last line on stderr, so `tail -n 1 | jq -r .error.reason`
+extracts its reason:
+
+```text
+{"progress":"still waiting: v42 of catalog: 1 ready, waiting for 2"}
+{"error":{"reason":"not_ready","message":"...","hints":["..."]}}
+```
+
+A command line that can't be parsed is always reported as text, with exit code 2.
+"#;
 
 /// The commands that a help text lists before its options.
 fn subcommands(help: &str) -> Vec<&str> {
@@ -98,7 +122,8 @@ fn help_fits_a_screen_and_names_every_command() {
 
 #[test]
 fn reference_has_the_exit_codes() {
-    let codes = run(&["exit-codes"]).stdout;
+    // Join wrapped lines, so that each exit code becomes one table row.
+    let codes = run(&["exit-codes"]).stdout.replace("\n     ", " ");
     let mut page = EXIT_CODES.to_owned();
     for line in codes.lines().skip(1) {
         page += &match line.strip_prefix("  ").and_then(|row| row.split_once(' ')) {
@@ -106,6 +131,7 @@ fn reference_has_the_exit_codes() {
             None => format!("\ntrimtab {line}:\n\n| code | meaning |\n|---|---|\n"),
         };
     }
+    page += EXIT_CODES_FOOTER;
     golden::check(&format!("{REFERENCE}/exit-codes.md"), &page);
 }
 

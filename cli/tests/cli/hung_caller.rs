@@ -85,7 +85,7 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     let switch = ["switch", "catalog", "v42", "--wait", "--timeout", HANGS_FOR];
     let switched = registry.run(&switch);
     let told = &switched.stderr;
-    assert_eq!(switched.code, Some(7), "{told}");
+    assert_eq!(switched.code, Some(4), "{told}");
     assert!(told.contains("1 of 3 callers"), "{told}");
     assert!(told.contains("web-1") && told.contains("edge-9"), "{told}");
     let status = registry.run(&["status", "catalog"]).stdout;
@@ -94,8 +94,8 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
         "{status}"
     );
     let teardown = ["teardown", "catalog", "v41", "--quiet", "0s"];
-    let refused = registry.run(&teardown);
-    assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+    let refused = registry.run(&[&teardown[..], &["--output=json"]].concat());
+    refused.assert_error(1, "refused");
 
     // This kills the caller and drops the xDS client. Both connections close.
     drop((hung, hung_xds));
@@ -128,6 +128,7 @@ fn replaced_change_is_reported_while_a_caller_hangs() {
     let told = waits.join().unwrap();
     let took = replaced.elapsed();
     assert!(took < Duration::from_secs(10), "{took:?}: {}", told.stderr);
-    assert_eq!(told.code, Some(14), "{}", told.stderr);
+    assert_eq!(told.code, Some(1), "{}", told.stderr);
+    assert!(told.stderr.contains("is replaced by"), "{}", told.stderr);
     assert!(!told.stderr.contains("in effect"), "{}", told.stderr);
 }

@@ -61,7 +61,7 @@ fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
         "register cart link.east 127.0.0.1:9",
     ] {
         let refused = east.run(&Vec::from_iter(line.split(' ')));
-        assert_eq!(refused.code, Some(5), "{line}: {}", refused.stderr);
+        assert_eq!(refused.code, Some(1), "{line}: {}", refused.stderr);
         assert!(
             refused.stderr.contains("another region"),
             "{line}: {}",
@@ -135,7 +135,8 @@ fn link_creates_no_service_and_needs_an_operator() {
             .as_str()
             .is_some_and(|name| !name.is_empty())
     });
-    assert_eq!(east.run(&["resolve", "cart"]).code, Some(4));
+    east.run(&["resolve", "cart", "--output=json"])
+        .assert_error(1, "not_found");
     let _here = server(&east, "v7");
     until_imported(&east, &["link.west.v1-0"]);
     east.json(&["source", "deny", "cart", "link.west"]);
@@ -186,7 +187,7 @@ fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
 fn link_refuses_its_own_registry() {
     let east = start_registry();
     let refused = east.run(&["link", "west", "--from", &east.endpoints()]);
-    assert_eq!(refused.code, Some(3), "{}", refused.stderr);
+    assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(
         refused.stderr.contains("registry of this region"),
         "{}",
@@ -226,8 +227,8 @@ fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
     let warning = "the calls go to another region until an instance of v7 is ready";
     assert!(rolled_back.contains(warning), "{rolled_back}");
     assert!(has_alarm(&east.json(&["status", "cart"]), "failed_over"));
-    let refused = east.run(&["source", "deny", "cart", "link.west"]);
-    assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+    let refused = east.run(&["source", "deny", "cart", "link.west", "--output=json"]);
+    refused.assert_error(1, "refused");
 
     east.json(&["rollout", "start", "cart", "v9", "--no-wait"]);
     let status = east.json(&["status", "cart"]);
@@ -338,7 +339,8 @@ fn certificate_of_a_link_can_import_and_can_change_no_route() {
         (&east, "policy cart --fallback none".to_owned()),
         (&west, "policy cart --fallback none".to_owned()),
     ] {
+        let line = format!("{line} --output=json");
         let refused = registry.run_as(ROLE, &Vec::from_iter(line.split(' ')));
-        assert_eq!(refused.code, Some(10), "{line}: {}", refused.stderr);
+        refused.assert_error(1, "permission_denied");
     }
 }

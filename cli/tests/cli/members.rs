@@ -223,26 +223,24 @@ fn impossible_membership_change_is_refused_with_its_reason() {
     let registry = start_registry();
     let nobody = unused_address().to_string();
     let refused = registry.run(&["cluster", "add", &nobody]);
-    assert_eq!(code(&refused), Some(5), "{}", refused.stderr);
+    assert_eq!(code(&refused), Some(1), "{}", refused.stderr);
     assert!(refused.stderr.contains("--join"), "{}", refused.stderr);
     let other = start_registry();
     let refused = registry.run(&["cluster", "add", &other.endpoints()]);
-    assert_eq!(code(&refused), Some(5), "{}", refused.stderr);
+    assert_eq!(code(&refused), Some(1), "{}", refused.stderr);
     assert!(
         refused.stderr.contains("another cluster"),
         "{}",
         refused.stderr
     );
     let last = registry.run(&["cluster", "remove", "1", "--force"]);
-    assert_eq!(code(&last), Some(5), "{}", last.stderr);
+    assert_eq!(code(&last), Some(1), "{}", last.stderr);
     assert!(last.stderr.contains("last vote"), "{}", last.stderr);
-    let alone = registry.run(&["cluster", "transfer"]);
-    assert_eq!(code(&alone), Some(5), "{}", alone.stderr);
+    let alone = registry.run(&["cluster", "transfer", "--output=json"]);
+    alone.assert_error(1, "refused");
     let unknown = registry.run(&["cluster", "promote", "9", "--output", "json"]);
-    assert_eq!(code(&unknown), Some(4), "{}", unknown.stderr);
-    let error: Value = serde_json::from_str(&unknown.stderr).unwrap();
-    assert_eq!(error["error"]["code"], "not_found");
+    let error = unknown.assert_error(1, "not_found");
     // The usual hint for `not_found` is about services, so it is omitted.
-    assert_eq!(error["error"]["hints"], serde_json::json!([]));
+    assert_eq!(error["hints"], serde_json::json!([]));
     assert_eq!(code(&registry.run(&["cluster", "remove", "0"])), Some(2));
 }

@@ -41,7 +41,7 @@ fn names_keep_their_case_and_callers_may_use_any() {
     });
 
     let other = registry.run(&["register", "catalog", "1.4.0-snapshot", "127.0.0.1:9042"]);
-    assert_eq!(other.code, Some(3), "{}", other.stderr);
+    assert_eq!(other.code, Some(2), "{}", other.stderr);
     assert!(other.stderr.contains(GROUP), "{}", other.stderr);
 }
 

@@ -121,7 +121,7 @@ fn assert_refused(endpoints: &str, reason: &str) {
             || run(&command),
             |done| done.stderr.contains(reason),
         );
-        assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+        assert_eq!(refused.code, Some(1), "{}", refused.stderr);
     }
 }
 
@@ -148,7 +148,7 @@ fn restore_on_each_machine_raises_an_alarm_and_commands_refuse_the_endpoints() {
     let alarms = |id| registry.run_at(&[id], &["status", "--check", "--output", "json"]);
     for id in [1, 2] {
         let has_alarm = |done: &Done| done.stdout.contains("belong to different clusters");
-        assert_eq!(until("the alarm", || alarms(id), has_alarm).code, Some(11));
+        assert_eq!(until("the alarm", || alarms(id), has_alarm).code, Some(7));
     }
     assert_refused(&registry.endpoints(), "belong to different clusters");
 

@@ -108,7 +108,7 @@ fn dns_follows_a_switch_and_is_waited_for() {
     // A DNS client may have cached the earlier response, for 5 seconds.
     let switch = ["switch", "catalog", "v42", "--min-ready", "1"];
     let early = registry.run(&[&switch[..], &["--wait", "--timeout", "2s"]].concat());
-    assert_eq!(early.code, Some(7), "{}", early.stderr);
+    assert_eq!(early.code, Some(4), "{}", early.stderr);
     assert!(
         early
             .stderr
@@ -388,7 +388,7 @@ fn replica_serves_prometheus_metrics() {
 fn a_bootstrap_names_where_replicas_answer_xds() {
     let registry = start_registry();
     let none = registry.run(&["xds", "bootstrap"]);
-    assert_eq!(none.code, Some(5));
+    assert_eq!(none.code, Some(1));
     assert!(none.stderr.contains("--xds"), "{}", none.stderr);
 
     let named = [
@@ -419,6 +419,7 @@ fn a_bootstrap_names_where_replicas_answer_xds() {
     let replicas = &registry_cluster["load_assignment"]["endpoints"][0]["lb_endpoints"];
     assert_eq!(replicas.as_array().unwrap().len(), 2);
 
-    let wrong = registry.run(&[&named[..], &["--listen", "127.0.0.1:8080"]].concat());
-    assert_eq!(wrong.code, Some(3));
+    let wrong =
+        registry.run(&[&named[..], &["--listen", "127.0.0.1:8080", "--output=json"]].concat());
+    wrong.assert_error(2, "invalid_argument");
 }

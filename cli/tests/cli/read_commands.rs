@@ -124,8 +124,8 @@ fn a_watch_prints_each_change_as_a_line() {
 fn service_without_instances_is_gone_until_it_is_forgotten() {
     let registry = start_registry();
     let held = registry.register("old", "v1", "a", "127.0.0.1:9001");
-    let refused = registry.run(&["forget", "old"]);
-    assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+    let refused = registry.run(&["forget", "old", "--output=json"]);
+    refused.assert_error(1, "refused");
     assert_eq!(held.terminate(), Some(0));
     registry.until(&["status"], |all| {
         all["services"][0]["gone_for_ms"].is_number()
@@ -150,7 +150,7 @@ fn change_does_not_wait_for_a_watch() {
     watch.signal(Signal::STOP);
     let canary = ["canary", "catalog", "v42", "--wait", "--output", "json"];
     let done = registry.run(&canary);
-    let ended: Value = serde_json::from_str(&done.stderr).unwrap();
+    let ended: Value = serde_json::from_str(done.stderr.lines().last().unwrap()).unwrap();
     assert_eq!(ended["acks"]["callers"], 0);
     // If the command waited for `watch`, it would reach its timeout of 30 seconds.
     assert!(ended["acks"]["elapsed_ms"].as_f64() < Some(5_000.0));

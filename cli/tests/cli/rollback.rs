@@ -52,22 +52,22 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
 
     // The check runs between two steps, like the person.
     let stopped = ship(&["--check=trimtab rollback catalog v2 --actor ann --reason slow"]);
-    assert_eq!(stopped.status.code(), Some(17));
+    assert_eq!(stopped.status.code(), Some(5));
     let again = ship(&[]);
     let said = String::from_utf8_lossy(&again.stderr);
-    assert_eq!(again.status.code(), Some(5), "{said}");
+    assert_eq!(again.status.code(), Some(1), "{said}");
     for part in ["taken back by a rollback by ann", "(slow)", "--retry"] {
         assert!(said.contains(part), "{said}");
     }
     let status = registry.json(&["status", "catalog"]);
     assert_eq!(status["groups"][1]["state"], "rolled_back");
-    let forced = registry.run(&["switch", "catalog", "v2", "--force"]);
-    assert_eq!(forced.code, Some(5), "{}", forced.stderr);
+    let forced = registry.run(&["switch", "catalog", "v2", "--force", "--output=json"]);
+    forced.assert_error(1, "refused");
     assert_eq!(weights(&registry), json!({"v1": 10_000}));
 
     let _repair = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
     let stopped = ship(&["--retry", "--check=trimtab switch catalog v3"]);
-    assert_eq!(stopped.status.code(), Some(17));
+    assert_eq!(stopped.status.code(), Some(5));
     assert_eq!(weights(&registry), json!({"v3": 10_000}));
 
     assert_eq!(
@@ -91,7 +91,9 @@ fn release_that_was_rolled_back_is_no_fallback_and_is_not_advised() {
     let alarms = alarms(&registry);
     assert!(alarms.contains("all calls to catalog fail"), "{alarms}");
     assert!(!alarms.contains("trimtab switch"), "{alarms}");
-    assert_eq!(registry.run(&["reroute"]).code, Some(5));
+    registry
+        .run(&["reroute", "--output=json"])
+        .assert_error(1, "refused");
     assert_eq!(weights(&registry), json!({"v1": 10_000}));
 }
 

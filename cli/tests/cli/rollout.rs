@@ -25,9 +25,9 @@ mod steering;
 #[cfg(feature = "full")]
 mod webhook;
 
-const CHANGED: i32 = 14;
-const ROLLED_BACK: i32 = 17;
-const HELD: i32 = 18;
+const CHANGED: i32 = 1;
+const ROLLED_BACK: i32 = 5;
+const HELD: i32 = 6;
 const WORSE: i32 = 19;
 const INCONCLUSIVE: i32 = 20;
 const CONTROL_WORSE: i32 = 21;
@@ -63,6 +63,14 @@ impl Releases {
         let done = self.registry.run(&words(line));
         let output = format!("{line}\n{}{}", done.stdout, done.stderr);
         assert_eq!(done.code, Some(code), "{output}");
+        done
+    }
+
+    /// Runs a command line with JSON output, and asserts its exit code and error reason.
+    #[track_caller]
+    fn expect_error(&self, code: i32, reason: &str, line: &str) -> Done {
+        let done = self.expect(code, &format!("{line} --output=json"));
+        done.assert_error(code, reason);
         done
     }
 

@@ -54,9 +54,9 @@ catalog  path-prefix /beta/ to v2                   1      -
     print("rollback catalog v2");
     assert!(print("rules catalog").contains("no rules"));
     for (flags, code, said) in [
-        ("--header x-beta --to v2", 5, "--retry"),
-        ("--header host=a --to v1", 3, "--header must be a header"),
-        ("--header x-request-id --to v1", 3, "must be a header"),
+        ("--header x-beta --to v2", 1, "--retry"),
+        ("--header host=a --to v1", 2, "--header must be a header"),
+        ("--header x-request-id --to v1", 2, "must be a header"),
         ("--header x-beta", 2, "--to"),
         ("--to v1", 2, "--header"),
         ("--header a --cookie b --to v1", 2, "cannot be used with"),
@@ -74,5 +74,5 @@ catalog  path-prefix /beta/ to v2                   1      -
         retried.stderr
     );
     print("rollback catalog v2");
-    assert_eq!(run("switch catalog v2").code, Some(5));
+    run("switch catalog v2 --output=json").assert_error(1, "refused");
 }

@@ -61,7 +61,7 @@ fn replica_does_not_start_with_the_certificate_of_an_operator() {
         &format!("--data-dir={}", data.path().display()),
         &format!("--tls={}", operator.display()),
     ]);
-    assert_eq!(refused.code, Some(3), "{}", refused.stderr);
+    assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(refused.stderr.contains("no replica"), "{}", refused.stderr);
 }
 
@@ -70,7 +70,7 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
     let mut registry = start_secure(&[]);
     let switch = ["switch", "catalog", "v1"];
     let refused = registry.run_as("service/catalog", &switch);
-    assert_eq!(refused.code, Some(10), "{}", refused.stderr);
+    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
     for part in [
         "trimtab switch",
         "spiffe://trimtab/service/catalog",
@@ -81,7 +81,7 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
     }
     let other = ["register", "cart", "v1", "127.0.0.1:1", "--timeout", "5s"];
     let refused = registry.run_as("service/catalog", &other);
-    assert_eq!(refused.code, Some(10), "{}", refused.stderr);
+    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
     assert!(refused.stderr.contains("not of cart"), "{}", refused.stderr);
 
     let revoke = ["auth", "revoke", "service/catalgo"];
@@ -93,15 +93,15 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
     // Replicas refuse a change without TLS. The message names the reason.
     let endpoints = registry.endpoints();
     let plain = run(&[&switch[..], &["--endpoints", &endpoints, "--timeout", "3s"]].concat());
-    assert_eq!(plain.code, Some(9), "{}", plain.stderr);
+    assert_eq!(plain.code, Some(1), "{}", plain.stderr);
     assert!(plain.stderr.contains("needs TLS"), "{}", plain.stderr);
 
     // Replicas also refuse a certificate of another CA.
     let others = Certificates::default();
     let foreign = others.of("operator/mallory");
     registry.tls = Some(foreign);
-    let refused = registry.run(&switch);
-    assert_eq!(refused.code, Some(9), "{}", refused.stderr);
+    let refused = registry.run(&[&switch[..], &["--output=json"]].concat());
+    refused.assert_error(1, "unauthenticated");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn certificate_is_replaced_only_by_one_that_others_accept() {
         ];
         run(&[&arguments[..], &["--ca", &path(ca), "--out", &replica]].concat())
     };
-    assert_eq!(issue("service/cart", "old/ca").code, Some(5));
+    issue("service/cart", "old/ca").assert_error(1, "refused");
     for host in [&[][..], &["--host", "registry-1:7070"]] {
         let arguments = [
             "cert",
@@ -154,7 +154,7 @@ fn certificate_is_replaced_only_by_one_that_others_accept() {
         ];
         assert_eq!(run(&[&arguments, host].concat()).code, Some(2));
     }
-    assert_eq!(issue("replica/1", "next/ca").code, Some(5));
+    issue("replica/1", "next/ca").assert_error(1, "refused");
 
     // If the directory trusts both CAs, `cert issue` keeps both.
     let ca = |file: &str| std::fs::read_to_string(path(file)).unwrap();

@@ -6,10 +6,9 @@ use crate::process::{SHORT_TIMEOUT, run, start, start_registry};
 fn a_replica_stops_in_order_when_asked() {
     let mut registry = start_registry();
     assert_eq!(registry.stop(1), Some(0));
-    assert_eq!(
-        registry.run(&["services", "--timeout", "200ms"]).code,
-        Some(6)
-    );
+    registry
+        .run(&["services", "--timeout", "200ms", "--output=json"])
+        .assert_error(3, "unavailable");
 }
 
 #[test]
@@ -51,7 +50,7 @@ fn public_listen_address_without_advertise_is_refused() {
         "--data-dir",
         directory.path().to_str().unwrap(),
     ]);
-    assert_eq!(done.code, Some(3));
+    assert_eq!(done.code, Some(2));
     assert!(done.stderr.contains("--insecure"), "{}", done.stderr);
 }
 
@@ -66,7 +65,7 @@ fn all_addresses_are_refused_as_the_address_of_a_replica() {
         let data = directory.path().to_str().unwrap();
         let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
         let done = run(&[&serve[..], &["--until-stdin-closes"], &flags].concat());
-        assert_eq!(done.code, Some(3), "{flags:?}: {}", done.stderr);
+        assert_eq!(done.code, Some(2), "{flags:?}: {}", done.stderr);
         assert!(done.stderr.contains("cannot connect"), "{}", done.stderr);
     }
 }

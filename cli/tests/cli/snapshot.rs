@@ -199,7 +199,7 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
 
     registry.until(&["status", "cart"], Value::is_object);
     let early = registry.run(&["reroute", "--dry-run"]);
-    assert_eq!(early.code, Some(5), "{}", early.stderr);
+    assert_eq!(early.code, Some(1), "{}", early.stderr);
     let told = "instances are still registering";
     assert!(early.stderr.contains(told), "{}", early.stderr);
 
@@ -267,7 +267,7 @@ fn data_directory_is_read_only_while_its_replica_is_stopped() {
     let save = ["snapshot", "save", &file, "--data-dir", &data];
     for arguments in [&save[..], &["snapshot", "inspect", "--data-dir", &data]] {
         let refused = run(arguments);
-        assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+        assert_eq!(refused.code, Some(1), "{}", refused.stderr);
         let told = "is in use by another process";
         assert!(refused.stderr.contains(told), "{}", refused.stderr);
     }
@@ -350,7 +350,7 @@ fn existing_files_are_overwritten_only_by_force() {
     let file = registry.beside("registry.snap");
     fs::write(&file, "precious").unwrap();
     let refused = registry.run(&["snapshot", "save", &file]);
-    assert_eq!(refused.code, Some(5));
+    assert_eq!(refused.code, Some(1));
     assert!(refused.stderr.contains("--force"), "{}", refused.stderr);
     assert_eq!(fs::read(&file).unwrap(), b"precious");
     registry.json(&["snapshot", "save", &file, "--force"]);
@@ -358,7 +358,7 @@ fn existing_files_are_overwritten_only_by_force() {
     let data = registry.data_dir(1).display().to_string();
     let before = names(&data);
     let refused = run(&["snapshot", "restore", &file, "--data-dir", &data]);
-    assert_eq!(refused.code, Some(5));
+    assert_eq!(refused.code, Some(1));
     let told = "is not empty: it has ";
     assert!(refused.stderr.contains(told), "{}", refused.stderr);
     assert_eq!(names(&data), before);

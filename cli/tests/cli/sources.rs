@@ -36,8 +36,8 @@ async fn operator_allows_a_namespace_tears_down_its_group_and_removes_the_source
     assert_eq!(status["groups"][0]["state"], "retiring");
     assert_eq!(status["instances"][0]["status"], "draining");
 
-    let last = registry.run(&["source", "deny", "catalog", "prod/next"]);
-    assert_eq!(last.code, Some(5), "{}", last.stderr);
+    let last = registry.run(&["source", "deny", "catalog", "prod/next", "--output=json"]);
+    last.assert_error(1, "refused");
     let removed = registry.json(&["source", "remove", "prod", "--force"]);
     assert_eq!(removed["removed"], 2);
 }

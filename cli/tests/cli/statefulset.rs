@@ -71,7 +71,7 @@ fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
     // A removed replica stops. It returns only without its data.
     cluster(&registry, 0, &remove);
     assert_eq!(registry.wait(3).code(), Some(1));
-    let refused = cluster(&registry, 5, &["readmit", "3"]).stderr;
+    let refused = cluster(&registry, 1, &["readmit", "3"]).stderr;
     assert!(refused.contains("empty data directory"), "{refused}");
     lose_volume(&mut registry, 3);
     cluster(&registry, 0, &["readmit", "3"]);
@@ -85,21 +85,21 @@ fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
 fn readmit_changes_nothing_unless_the_replica_waits_and_the_others_have_a_quorum() {
     let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     for id in ["1", "2", "3"] {
-        let refused = cluster(&registry, 5, &["readmit", id]).stderr;
+        let refused = cluster(&registry, 1, &["readmit", id]).stderr;
         assert!(refused.contains("runs with its data"), "{refused}");
     }
-    cluster(&registry, 4, &["readmit", "9"]);
+    cluster(&registry, 1, &["readmit", "9"]).assert_error(1, "not_found");
     registry.kill(3);
-    let refused = cluster(&registry, 5, &["readmit", "3"]).stderr;
+    let refused = cluster(&registry, 1, &["readmit", "3"]).stderr;
     assert!(refused.contains("no replica answers"), "{refused}");
     let other = registry.address(2);
-    let refused = cluster(&registry, 5, &["readmit", "3", "--address", &other]).stderr;
+    let refused = cluster(&registry, 1, &["readmit", "3", "--address", &other]).stderr;
     assert!(refused.contains("not replica 3"), "{refused}");
 
     lose_volume(&mut registry, 3);
     registry.kill(2);
-    // Exit code 6: replica 1 has noticed that it has no quorum.
-    cluster(&registry, 6, &["status"]);
+    // Replica 1 has noticed that it has no quorum.
+    cluster(&registry, 3, &["status"]).assert_error(3, "unavailable");
     let refused = registry.run_at(&[1], &["cluster", "readmit", "3", "--timeout", "1s"]);
     assert_ne!(refused.code, Some(0), "{}", refused.stdout);
     registry.launch(2);

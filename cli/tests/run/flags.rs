@@ -50,7 +50,7 @@ async fn an_invalid_flag_is_named_before_the_program_is_started() {
         let flags: Vec<&str> = flags.split(' ').collect();
         let program = ["--", "sh", "-c", "echo started >&2"];
         let (code, stderr) = run(&[&NAMED[..], &flags, &program].concat()).await;
-        assert_eq!(code, 3, "{stderr}");
+        assert_eq!(code, 2, "{stderr}");
         assert!(stderr.contains(said), "{stderr}");
         assert!(!stderr.contains("started"), "{stderr}");
     }

@@ -134,7 +134,9 @@ async fn long_drain_delay_raises_the_drain_timeout() {
     assert!(message.contains("at most 40.0 s"), "{message}");
 
     let flags = ["--drain-delay", "30s", "--drain-timeout", "10s"];
-    assert_eq!(Supervisor::start(fixture.command(&flags)).ended().await, 3);
+    let mut rejected = Supervisor::start(fixture.command(&flags));
+    assert_eq!(rejected.ended().await, 2);
+    assert_eq!(rejected.error_reason.as_deref(), Some("invalid_argument"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,7 +190,8 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     operator.teardown(&teardown, &options).await.unwrap();
     let flags = ["--group", "v2", "--stop-timeout", "100ms"];
     let mut supervisor = Supervisor::start(fixture.command(&flags));
-    assert_eq!(supervisor.ended().await, 5);
+    assert_eq!(supervisor.ended().await, 1);
+    assert_eq!(supervisor.error_reason.as_deref(), Some("refused"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

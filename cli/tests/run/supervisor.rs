@@ -16,6 +16,8 @@ pub(crate) struct Supervisor {
     lines: Lines<BufReader<ChildStderr>>,
     /// The names of the events that were read until now.
     pub(crate) events: Vec<String>,
+    /// The reason of the final error, once it has been read.
+    pub(crate) error_reason: Option<String>,
 }
 
 /// The binary under test, without arguments.
@@ -38,6 +40,7 @@ impl Supervisor {
             child,
             lines: BufReader::new(stderr).lines(),
             events: Vec::new(),
+            error_reason: None,
         }
     }
 
@@ -58,6 +61,9 @@ impl Supervisor {
 
     fn take(&mut self, line: &str) -> Option<(String, String)> {
         let told: Value = serde_json::from_str(line).ok()?;
+        if let Some(reason) = told["error"]["reason"].as_str() {
+            self.error_reason = Some(reason.to_owned());
+        }
         let event = told["event"].as_str()?.to_owned();
         // Whether and when these events come depends on the timing of the checks.
         if !["announced", "calls_open"].contains(&event.as_str()) {

@@ -67,13 +67,13 @@ describe('the examples of the page', { concurrency: true }, () => {
   test('a failing release is rolled back', async () => {
     await twoReleases('bad', '--fail', '100%');
     await registry.caller('bad', '--rate', '100');
-    await runShip(17, 'bad', { bake_ms: 3_600_000 });
+    await runShip(5, 'bad', { bake_ms: 3_600_000 });
     assert.deepEqual(await outcome('bad'), { weights: { v41: 10_000 }, oldReady: 3 });
   });
 
   test('a release without calls is held', async () => {
     await twoReleases('idle');
-    await runShip(18, 'idle');
+    await runShip(6, 'idle');
     assert.deepEqual(await outcome('idle'), { weights: { v41: 5000, v42: 5000 }, oldReady: 3 });
   });
 

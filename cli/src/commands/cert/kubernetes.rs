@@ -11,7 +11,7 @@ use trimtab_tls::issue::{Authority, Issued};
 
 use super::{failed, invalid, issue, not_written, parse_host, user_name, with_common_hosts};
 use crate::args::positive_duration;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 
 #[derive(Debug, Args)]
@@ -72,7 +72,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
             ca.display()
         );
         let hint = "put the CA back. For a new registry, name another directory with --out";
-        return Err(CliError::new(ExitCode::Refused, message).hint(hint));
+        return Err(CliError::new(ErrorReason::Refused, message).hint(hint));
     }
     let authority = if is_new_ca {
         create_authority(&ca)?

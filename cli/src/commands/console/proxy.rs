@@ -20,7 +20,7 @@ use trimtab_proto::STALE_HEADER;
 use trimtab_server::api::http::same_origin::{check_host, check_origin};
 
 use crate::actor::default_actor;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 /// The size limit of a body that the proxy reads. It is larger than any request that a replica
 /// accepts, and than any error that a replica returns.
@@ -96,7 +96,7 @@ impl Proxy {
         let (head, body) = request.into_parts();
         let body = to_bytes(body, BODY_BYTES_MAX).await.map_err(|error| {
             CliError::new(
-                ExitCode::InvalidArgument,
+                ErrorReason::InvalidArgument,
                 format!("cannot read the body: {error}"),
             )
         })?;
@@ -119,13 +119,16 @@ impl Proxy {
 
 async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
     if let Err(reason) = check_host(&request, &[]).and_then(|()| check_origin(&request)) {
-        return error_response(&CliError::new(ExitCode::PermissionDenied, reason));
+        return error_response(&CliError::new(ErrorReason::PermissionDenied, reason));
     }
     if let Some(response) = proxy.log_in(request.uri()) {
         return response;
     }
     if !proxy.has_token(request.headers()) {
-        let error = CliError::new(ExitCode::Unauthenticated, "the token is missing or wrong");
+        let error = CliError::new(
+            ErrorReason::Unauthenticated,
+            "the token is missing or wrong",
+        );
         return error_response(&error.hint("open the address that `trimtab console` has printed"));
     }
 
@@ -173,18 +176,18 @@ async fn send(
 }
 
 fn error_response(error: &CliError) -> Response {
-    let status = match error.exit() {
-        ExitCode::InvalidArgument => StatusCode::BAD_REQUEST,
-        ExitCode::Unauthenticated => StatusCode::UNAUTHORIZED,
-        ExitCode::PermissionDenied => StatusCode::FORBIDDEN,
-        ExitCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        ExitCode::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
+    let status = match error.reason() {
+        ErrorReason::InvalidArgument => StatusCode::BAD_REQUEST,
+        ErrorReason::Unauthenticated => StatusCode::UNAUTHORIZED,
+        ErrorReason::PermissionDenied => StatusCode::FORBIDDEN,
+        ErrorReason::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        ErrorReason::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::BAD_GATEWAY,
     };
     (
         status,
         [(CONTENT_TYPE, "application/json")],
-        error.to_json(),
+        error.to_http_json(),
     )
         .into_response()
 }

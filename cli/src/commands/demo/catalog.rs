@@ -19,7 +19,7 @@ use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 
 use super::faults::{Fault, Faults};
 use crate::args::duration;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 /// The header with the release. Every response has it, even an error.
 pub(super) const RELEASE_HEADER: &str = "demo-release";
@@ -68,7 +68,7 @@ impl Instance {
         let mut headers = HeaderMap::new();
         for (name, text) in [(RELEASE_HEADER, group), (INSTANCE_HEADER, id)] {
             let value = HeaderValue::from_str(text).map_err(|error| {
-                CliError::new(ExitCode::InvalidArgument, format!("{text:?}: {error}"))
+                CliError::new(ErrorReason::InvalidArgument, format!("{text:?}: {error}"))
             })?;
             headers.insert(HeaderName::from_static(name), value);
         }

@@ -20,7 +20,7 @@ use trimtab_tls::{Credentials, Role, TlsError};
 use super::calls::SharedCalls;
 use super::{CART, CATALOG, FRONTEND};
 use crate::commands::{cert, console};
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 const REPLICAS: usize = 3;
 
@@ -115,7 +115,7 @@ impl Process {
         command.process_group(0);
 
         let mut child = command.spawn().map_err(|error| {
-            CliError::new(ExitCode::Failed, format!("cannot start {name}: {error}"))
+            CliError::new(ErrorReason::Failed, format!("cannot start {name}: {error}"))
         })?;
         Ok(Self {
             name: name.to_owned(),
@@ -157,7 +157,7 @@ impl Process {
 
     /// Creates an error that quotes the end of the process's log.
     pub(super) fn error(&self, what: &str) -> CliError {
-        let mut error = CliError::new(ExitCode::Failed, format!("{} {what}", self.name));
+        let mut error = CliError::new(ErrorReason::Failed, format!("{} {what}", self.name));
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().filter(|line| !line.trim().is_empty()).collect();
         for line in lines.iter().skip(lines.len().saturating_sub(QUOTED_LINES)) {
@@ -170,7 +170,7 @@ impl Process {
 impl Processes {
     pub(super) fn new(has_tls: bool) -> Result<Self, CliError> {
         let authority = has_tls.then(Authority::new).transpose();
-        let no_ca = |error| CliError::new(ExitCode::Failed, format!("no CA: {error}"));
+        let no_ca = |error| CliError::new(ErrorReason::Failed, format!("no CA: {error}"));
         Ok(Self {
             authority: authority.map_err(no_ca)?,
             directory: tempfile::Builder::new().prefix("trimtab-demo-").tempdir()?,
@@ -198,7 +198,7 @@ impl Processes {
             return Ok(replicas);
         };
         let credentials = Credentials::load(&directory, GRACE_MAX);
-        let invalid = |error: TlsError| CliError::new(ExitCode::Failed, error.to_string());
+        let invalid = |error: TlsError| CliError::new(ErrorReason::Failed, error.to_string());
         Ok(replicas.with_tls(&credentials.map_err(invalid)?))
     }
 
@@ -288,7 +288,7 @@ impl Processes {
 
     fn replica(&mut self, id: u64) -> Result<&mut Replica, CliError> {
         let found = self.replicas.iter_mut().find(|replica| replica.id == id);
-        found.ok_or_else(|| CliError::new(ExitCode::Failed, format!("there is no replica {id}")))
+        found.ok_or_else(|| CliError::new(ErrorReason::Failed, format!("there is no replica {id}")))
     }
 
     /// Kills a replica with SIGKILL.

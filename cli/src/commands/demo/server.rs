@@ -17,7 +17,7 @@ use super::catalog::{Handling, Instance};
 use super::faults::Faults;
 use super::stdin::PipedLines;
 use crate::args::GlobalArgs;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::signals::asked_to_stop;
 
 pub(super) const EXAMPLES: &str = "\
@@ -193,5 +193,5 @@ async fn serve_unregistered(
 }
 
 fn failed(error: impl std::fmt::Display) -> CliError {
-    CliError::new(ExitCode::Failed, error.to_string())
+    CliError::new(ErrorReason::Failed, error.to_string())
 }

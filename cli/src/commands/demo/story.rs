@@ -15,7 +15,7 @@ use super::calls::{Calls, SharedCalls};
 use super::processes::Processes;
 use super::screen::Screen;
 use super::{CART, CATALOG, FRONTEND};
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_count;
 use crate::output::rollout::{has_ended, share};
 
@@ -287,5 +287,5 @@ async fn until<T>(
 
     let message =
         format!("the demo has waited {TIMEOUT:.0?} for {what}. This machine may be too busy");
-    Err(CliError::new(ExitCode::Failed, message).hint("trimtab demo --calls-per-second 60"))
+    Err(CliError::new(ErrorReason::Failed, message).hint("trimtab demo --calls-per-second 60"))
 }

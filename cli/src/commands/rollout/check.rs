@@ -13,7 +13,7 @@ use trimtab_proto::v1::{Rollout, RolloutAction};
 
 use self::shell::{Ended, Outcome};
 use super::progress::Progress;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::rollout::{awaited_step, has_ended, release, service, share};
 
 #[derive(Debug, Args)]
@@ -123,7 +123,7 @@ fn has_no_checks(rollout: &Rollout) -> CliError {
         rollout.id
     );
     let release = release(rollout);
-    CliError::new(ExitCode::Refused, message)
+    CliError::new(ErrorReason::Refused, message)
         .hint(format!(
             "to wait without checks: trimtab rollout wait {release}"
         ))

@@ -5,7 +5,7 @@ use trimtab_admin::rollout::RolloutKey;
 use trimtab_proto::v1::{Rollout, RolloutState};
 
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::rollout::{has_ended, sentence};
 use crate::{replaced, wait};
 
@@ -44,7 +44,7 @@ pub(super) fn check_not_undone(rollout: &Rollout) -> Result<(), CliError> {
     match rollout.state() {
         RolloutState::RolledBack | RolloutState::TakenOver => {
             let message = format!("the change was made, and then: {}", sentence(rollout));
-            Err(CliError::new(ExitCode::Replaced, message))
+            Err(CliError::new(ErrorReason::Replaced, message))
         }
         _ => Ok(()),
     }

@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use trimtab_admin::args::PlanArgs;
 use trimtab_admin::rollout::Plan;
 
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 #[derive(Debug, Args)]
 pub(super) struct PlanFileArgs {
@@ -39,7 +39,7 @@ impl PlanFileArgs {
 
 fn invalid(path: &Path, problem: &str) -> CliError {
     let message = format!("--plan {}: {}", path.display(), problem.trim_end());
-    CliError::new(ExitCode::InvalidArgument, message)
+    CliError::new(ErrorReason::InvalidArgument, message)
 }
 
 fn parse(text: &str) -> Result<Plan, String> {

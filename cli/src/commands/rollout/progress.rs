@@ -1,7 +1,6 @@
 //! Shows what a rollout does while a command waits for it.
 
 use std::io::{self, IsTerminal};
-use std::time::Duration;
 
 use tokio::time::Instant;
 use trimtab_proto::v1::Rollout;
@@ -9,12 +8,9 @@ use trimtab_proto::v1::Rollout;
 use super::screen;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::Output;
 use crate::output::live::Live;
 use crate::output::rollout::sentence;
-
-/// The longest time without a line in the log of a job. Some CI systems end silent jobs.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+use crate::output::{Output, heartbeat};
 
 /// Prints a line to stderr for each change of step, state or cause. On a terminal it also keeps the
 /// screen of the rollout below these lines.
@@ -25,7 +21,6 @@ pub(super) struct Progress {
     /// The screen that is redrawn in place. `None` without a terminal, and with JSON output.
     live: Option<Live>,
     started: Instant,
-    last_line: Instant,
     last: Option<Rollout>,
     /// Why the registry does not answer. `None` while it does.
     outage: Option<String>,
@@ -40,7 +35,6 @@ impl Progress {
             uses_tls: context.uses_tls,
             live: draws.then(Live::default),
             started: Instant::now(),
-            last_line: Instant::now(),
             last: None,
             outage: None,
         }
@@ -64,9 +58,10 @@ impl Progress {
             .last
             .as_ref()
             .is_none_or(|last| !is_same_position(last, &rollout));
-        let is_silent = self.live.is_none() && self.last_line.elapsed() >= SILENCE_MAX;
-        if was_away || has_changed || is_silent {
-            self.line(&sentence(&rollout))?;
+        let status = sentence(&rollout);
+        heartbeat::set_status(&status);
+        if was_away || has_changed {
+            self.line(&status)?;
         }
 
         if let Some(live) = &mut self.live
@@ -82,6 +77,7 @@ impl Progress {
 
     /// Says once for each outage that the registry does not answer.
     pub(super) fn show_outage(&mut self, cause: &str) -> Result<(), CliError> {
+        heartbeat::set_status(cause);
         if self.outage.replace(cause.to_owned()).is_none() {
             self.erase()?;
             self.output.warn(&format!(
@@ -95,12 +91,11 @@ impl Progress {
     /// Prints a line, with the minutes and seconds since the wait began.
     pub(super) fn line(&mut self, text: &str) -> Result<(), CliError> {
         self.erase()?;
-        self.last_line = Instant::now();
         let waited = self.started.elapsed().as_secs();
         let minutes = waited / 60;
         let seconds = waited % 60;
         self.output
-            .note(&format!("{minutes:>2}:{seconds:02}  {text}"));
+            .log_progress(&format!("{minutes:>2}:{seconds:02}  {text}"));
         Ok(())
     }
 
@@ -110,6 +105,12 @@ impl Progress {
             Some(live) => self.output.redraw(live, ""),
             None => Ok(()),
         }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        heartbeat::set_status("");
     }
 }
 

@@ -93,7 +93,7 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
     let rollout = started.rollout();
 
     if started.joined {
-        output.note(&joined_note(rollout));
+        output.log_progress(&joined_note(rollout));
     } else {
         for target in &rollout.targets {
             for warning in crate::commands::check::warnings(context, &target.service).await {

@@ -10,14 +10,14 @@ use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
 use trimtab_admin::rollout::RolloutKey;
 use trimtab_client::registry::DEFAULT_DEADLINE;
-use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
+use trimtab_proto::v1::{Rollout, RolloutState};
 
 use super::check::{CheckArgs, CheckRunner};
 use super::progress::Progress;
 use super::{confirmation, screen};
 use crate::actor::default_actor;
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_seconds;
 use crate::output::rollout::{awaited_step, has_ended, is_bake, noun, release, sentence, summary};
 use crate::signals::asked_to_stop;
@@ -32,12 +32,11 @@ Follows the newest rollout of the service, also while the registry has no leader
 is no time limit without --timeout. Ctrl-C and --timeout end only the wait: the rollout goes on.
 
 Exit codes:
-  0   shipped, and all callers use the new release
-  5   GROUP is not the canary of the newest rollout
-  7   shipped, but not every caller confirmed it within 30 seconds
-  14  shipped, but another change has replaced the route since
-  17  not shipped: rolled back, or taken over by another change
-  18  not finished: held, paused, or the wait was ended. A pause for --check does not end the wait
+  0  shipped, and all callers use the new release
+  1  GROUP is not the latest rollout's canary, or it shipped but the route has since been replaced
+  4  shipped, but not every caller acknowledged it within 30 seconds
+  5  not shipped: rolled back, or taken over by another change
+  6  not finished: held, paused, or the wait was ended. A pause for --check does not end the wait
 
 Examples:
   trimtab rollout wait catalog v42 --timeout 45m
@@ -87,15 +86,7 @@ pub(super) async fn for_started(
         }
     }
 
-    let ended = for_answer(context, RolloutKey::Id(rollout.id), None, check).await;
-    match ended {
-        // A bake is never held, so `Held` can only mean that the wait was ended early. For a bake,
-        // that is reported as no verdict.
-        Err(error) if is_bake(rollout) && error.exit() == ExitCode::Held => {
-            Err(CliError::new(ExitCode::Inconclusive, error.message()))
-        }
-        ended => ended,
-    }
+    for_answer(context, RolloutKey::Id(rollout.id), None, check).await
 }
 
 /// Follows a rollout, and prints how it ended. Succeeds only if it is shipped, or a bake has
@@ -180,7 +171,7 @@ fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Resul
     // shipped.
     if is_bake(rollout) {
         let message = format!("service {service} has had a bake since its last rollout");
-        return Err(CliError::new(ExitCode::Refused, message).hint(hint));
+        return Err(CliError::new(ErrorReason::Refused, message).hint(hint));
     }
 
     let target = rollout
@@ -196,7 +187,7 @@ fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Resul
     }
     let message =
         format!("the canary of the newest rollout of service {service} is {canary}, not {group}");
-    Err(CliError::new(ExitCode::Refused, message).hint(hint))
+    Err(CliError::new(ErrorReason::Refused, message).hint(hint))
 }
 
 /// Whether the wait is over: the rollout has ended or needs a person. A pause for a check does not
@@ -223,18 +214,11 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
             if let Err(unconfirmed) = confirm().await {
                 context.output.warn(unconfirmed.message());
             }
-            (ExitCode::RolledBack, "not shipped")
+            (ErrorReason::RolledBack, "not shipped")
         }
-        RolloutState::TakenOver if is_bake(rollout) => (ExitCode::Replaced, "no verdict"),
-        RolloutState::TakenOver => (ExitCode::RolledBack, "not shipped"),
+        RolloutState::TakenOver => (ErrorReason::RolledBack, "not shipped"),
         RolloutState::Passed => return print_result,
-        RolloutState::Failed => (ExitCode::Worse, "worse"),
-        RolloutState::Inconclusive if rollout.cause() == RolloutCause::ControlWorse => (
-            ExitCode::ControlWorse,
-            "do not roll back, because the old release is worse",
-        ),
-        RolloutState::Inconclusive => (ExitCode::Inconclusive, "no verdict"),
-        _ => (ExitCode::Held, "not finished"),
+        _ => (ErrorReason::Held, "not finished"),
     };
     let message = format!("{answer}: {}", summary(rollout));
     Err(CliError::new(exit, message))
@@ -246,7 +230,7 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliE
     let Some(rollout) = progress.last() else {
         let cause = outage.unwrap_or("no replica has answered");
         let message = format!("{why}, and the state of the rollout is unknown: {cause}");
-        return Err(CliError::new(ExitCode::Held, message));
+        return Err(CliError::new(ErrorReason::Held, message));
     };
 
     // An error is ignored, because a closed stdout would end the command with the exit code 0.
@@ -266,7 +250,7 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliE
         ""
     };
     let release = release(rollout);
-    Err(CliError::new(ExitCode::Held, message)
+    Err(CliError::new(ErrorReason::Held, message)
         .hint(format!(
             "to wait again: trimtab rollout wait {release}{check}"
         ))

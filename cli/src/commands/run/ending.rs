@@ -4,7 +4,7 @@ use std::fmt;
 use std::process;
 use std::time::Duration;
 
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_duration;
 
 /// A shell adds this to the number of the signal that ended a program.
@@ -83,13 +83,13 @@ impl Ending {
             // The exit code of the program is replaced by 0. After any other code, a process
             // manager would start the release again that was just torn down.
             Self::Retired => Ok(process::ExitCode::SUCCESS),
-            Self::NotReady(reason) => Err(CliError::new(ExitCode::NotReadyInTime, reason)),
-            Self::NotStarted(reason) => Err(CliError::new(ExitCode::NotExecutable, reason)),
+            Self::NotReady(reason) => Err(CliError::new(ErrorReason::NotReadyInTime, reason)),
+            Self::NotStarted(reason) => Err(CliError::new(ErrorReason::NotExecutable, reason)),
             Self::Rejected(Rejection::Refused(reason)) => {
-                Err(CliError::new(ExitCode::Refused, reason))
+                Err(CliError::new(ErrorReason::Refused, reason))
             }
             Self::Rejected(Rejection::Invalid(reason)) => {
-                Err(CliError::new(ExitCode::InvalidArgument, reason))
+                Err(CliError::new(ErrorReason::InvalidArgument, reason))
             }
         }
     }

@@ -14,7 +14,7 @@ use std::process::{self, Command};
 
 use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
 
-use crate::error::ExitCode;
+use crate::error::ErrorReason;
 
 /// The hidden command. Help and completions do not show it.
 const NAME: &str = "run-guarded";
@@ -43,7 +43,7 @@ pub(crate) fn become_program() -> process::ExitCode {
     let reason = format!("error: cannot run the program: {error}\n");
     // If stderr cannot be written, the error cannot be reported.
     let _ = io::stderr().write_all(reason.as_bytes());
-    ExitCode::NotExecutable.into()
+    ErrorReason::NotExecutable.into()
 }
 
 fn exec(arguments: &mut ArgsOs) -> io::Result<Infallible> {

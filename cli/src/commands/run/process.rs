@@ -14,7 +14,7 @@ use rustix::process::{
 };
 
 use crate::commands::run::ending::ChildExit;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 /// The data that is needed to start the program.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Program {
         environment: Vec<(&'static str, String)>,
     ) -> Result<Self, CliError> {
         let Some((name, arguments)) = command.split_first() else {
-            return Err(CliError::new(ExitCode::Usage, "no program is named"));
+            return Err(CliError::new(ErrorReason::Usage, "no program is named"));
         };
         Ok(Self {
             path: find(name)?,
@@ -125,13 +125,13 @@ fn find(name: &OsStr) -> Result<PathBuf, CliError> {
     let mut found = candidates.into_iter().filter(|path| path.is_file());
     let first = found.next().ok_or_else(|| {
         let message = format!("there is no program {}", as_path.display());
-        CliError::new(ExitCode::NoSuchProgram, message)
+        CliError::new(ErrorReason::NoSuchProgram, message)
     })?;
     let refused = format!("{} may not be executed", first.display());
     std::iter::once(first)
         .chain(found)
         .find(|path| access(path, Access::EXEC_OK).is_ok())
-        .ok_or_else(|| CliError::new(ExitCode::NotExecutable, refused))
+        .ok_or_else(|| CliError::new(ErrorReason::NotExecutable, refused))
 }
 
 // === impl Process ===

@@ -13,7 +13,7 @@ use trimtab_server::raft::backup::summary::{Summary, summarize};
 
 use super::described::{Described, contents};
 use super::{failure, read_file};
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 
 pub(super) const EXAMPLES: &str = "\
@@ -76,7 +76,7 @@ struct Restored {
 
 pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     check_address("--advertise", &args.advertise)
-        .map_err(|error| CliError::new(ExitCode::InvalidArgument, error.to_string()))?;
+        .map_err(|error| CliError::new(ErrorReason::InvalidArgument, error.to_string()))?;
 
     let snapshot = read_file(&args.file)?;
     let described = Described::file(args.file.display().to_string(), &snapshot);

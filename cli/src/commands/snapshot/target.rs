@@ -9,7 +9,7 @@ use trimtab_server::raft::backup::error::BackupError;
 use trimtab_server::raft::backup::file::SnapshotFile;
 
 use super::failure;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 /// The destination of a snapshot. The snapshot arrives there only after it was checked completely.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Target {
     fn stdout() -> Result<Self, CliError> {
         if io::stdout().is_terminal() {
             let message = "a snapshot is binary data, and stdout is a terminal: name a file, or redirect stdout";
-            return Err(CliError::new(ExitCode::Refused, message));
+            return Err(CliError::new(ErrorReason::Refused, message));
         }
         Ok(Self::Stream {
             path: None,

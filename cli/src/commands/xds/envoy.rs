@@ -15,7 +15,7 @@ use super::servers::Servers;
 use super::tls::Files;
 use super::{Node, is_ip, socket_address};
 use crate::args::positive_duration;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 /// The name of the Envoy cluster that contains the replicas.
 const REGISTRY: &str = "trimtab-registry";
@@ -177,7 +177,7 @@ fn check_named_services(services: &[String], args: &EnvoyArgs) -> Result<(), Cli
         if !services.contains(service) {
             let cause = format!("an option names {service}, which this Envoy does not call");
             return Err(
-                CliError::new(ExitCode::InvalidArgument, cause).hint("add it to the services")
+                CliError::new(ErrorReason::InvalidArgument, cause).hint("add it to the services")
             );
         }
     }
@@ -189,7 +189,7 @@ fn services_by_host<'a>(
     services: &'a [String],
     args: &'a EnvoyArgs,
 ) -> Result<BTreeMap<String, &'a String>, CliError> {
-    let invalid = |cause: String| CliError::new(ExitCode::InvalidArgument, cause);
+    let invalid = |cause: String| CliError::new(ErrorReason::InvalidArgument, cause);
 
     let mut hosts = BTreeMap::new();
     for (service, host) in &args.hosts {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::net::lookup_host;
 
 use crate::context::Context;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 /// Hosts and ports. IPv6 hosts have no brackets.
 #[derive(Debug, Eq, PartialEq)]
@@ -30,7 +30,7 @@ impl Servers {
         if addresses.is_empty() {
             let cause = "no replica answers xDS";
             let hint = "start them with `trimtab serve --xds IP:PORT`, or name them with --servers";
-            return Err(CliError::new(ExitCode::Refused, cause).hint(hint));
+            return Err(CliError::new(ErrorReason::Refused, cause).hint(hint));
         }
         if !silent.is_empty() {
             context.output.warn(&format!(
@@ -52,7 +52,7 @@ impl Servers {
         let servers = addresses.iter().map(|address| {
             parse(address).ok_or_else(|| {
                 let cause = format!("--servers is {address:?}: expected HOST:PORT");
-                CliError::new(ExitCode::InvalidArgument, cause)
+                CliError::new(ErrorReason::InvalidArgument, cause)
             })
         });
         Ok(Servers(servers.collect::<Result<_, _>>()?))
@@ -76,7 +76,7 @@ impl Servers {
         for (host, port) in &self.0 {
             let addresses = lookup_host((host.as_str(), *port)).await.map_err(|error| {
                 let cause = format!("cannot resolve {host}: {error}");
-                CliError::new(ExitCode::Failed, cause)
+                CliError::new(ErrorReason::Failed, cause)
                     .hint("name the replicas by addresses, or all by one name, with --servers")
             })?;
             found.extend(addresses);

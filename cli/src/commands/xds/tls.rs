@@ -12,7 +12,7 @@ use trimtab_tls::{Credentials, RoleMapping};
 use super::is_ip;
 use super::servers::Servers;
 use crate::args::GlobalArgs;
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ErrorReason};
 
 /// The names under which the registry refers to the files, in the settings for connections to
 /// instances.
@@ -46,7 +46,7 @@ impl Files {
     }
 
     fn read(directory: &Path, secrets: &Path) -> Result<Files, CliError> {
-        let invalid = |error: String| CliError::new(ExitCode::InvalidArgument, error);
+        let invalid = |error: String| CliError::new(ErrorReason::InvalidArgument, error);
         let credentials =
             Credentials::load(directory, GRACE_MAX).map_err(|error| invalid(error.to_string()))?;
         let loaded = credentials.current();
@@ -109,7 +109,7 @@ impl Files {
             let text = format!("{:#}\n", json!({ "resources": [secret] }));
             replace(Path::new(&path), &text).map_err(|error| {
                 let cause = format!("cannot write {path}: {error}");
-                CliError::new(ExitCode::Failed, cause)
+                CliError::new(ErrorReason::Failed, cause)
                     .hint("choose another directory for this file with --secrets")
             })?;
         }

@@ -56,7 +56,7 @@ fn failures_of_one_service_roll_back_all_services() {
     for service in services {
         assert_eq!(releases.weights(service), only("v1"));
     }
-    assert_says(&releases.expect(5, start).stderr, &["--retry"]);
+    assert_says(&releases.expect(1, start).stderr, &["--retry"]);
 
     let waited = releases.expect(ROLLED_BACK, "rollout wait cart --output json");
     let answer: Value = serde_json::from_str(&waited.stdout).unwrap();
@@ -65,7 +65,7 @@ fn failures_of_one_service_roll_back_all_services() {
         [&rollout["state"], &rollout["cause"]],
         ["rolled_back", "analysis"]
     );
-    assert_says(&waited.stderr, &[r#""code":"rolled_back""#]);
+    waited.assert_error(ROLLED_BACK, "rolled_back");
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn release_without_reported_calls_is_held_and_has_an_alarm() {
     assert_eq!(releases.weights("catalog"), half);
     for status in ["status --check", "status catalog --check"] {
         let shown = ["rollout: v2 HELD at 50%", "trimtab rollout status catalog"];
-        assert_says(&releases.expect(11, status).stdout, &shown);
+        assert_says(&releases.expect(7, status).stdout, &shown);
     }
 }
 
@@ -201,7 +201,7 @@ fn caller_that_does_not_confirm_is_no_success_and_hides_no_rollback() {
     releases.expect(0, "rollout promote catalog --all");
     let wait = "rollout wait catalog --timeout 3s";
     let unconfirmed = "not all callers confirmed";
-    assert_says(&releases.expect(7, wait).stderr, &[unconfirmed]);
+    assert_says(&releases.expect(4, wait).stderr, &[unconfirmed]);
     releases.expect(0, "rollout abort catalog v2");
     let ended = releases.expect(ROLLED_BACK, wait);
     assert_says(&ended.stderr, &[unconfirmed, "error: not shipped"]);
@@ -212,7 +212,7 @@ fn release_that_was_shipped_and_replaced_is_no_success() {
     let releases = Releases::of(CATALOG);
     releases.expect(0, &format!("rollout start catalog v2 {BY_TIME} --wait"));
     releases.expect(0, "switch catalog v3");
-    releases.expect(14, "rollout wait catalog");
+    releases.expect_error(1, "replaced", "rollout wait catalog");
 }
 
 #[test]

@@ -23,7 +23,12 @@ fn check_runs_after_each_step_and_its_output_stays_out_of_the_json() {
     assert_eq!(rollout["state"], "done");
     let id = &rollout["id"];
     let checks = format!("{id} catalog v2 10% {id} catalog v2 50%");
-    assert_says(&shipped.stderr, &[&checks]);
+    let (events, output): (Vec<&str>, Vec<&str>) = shipped
+        .stderr
+        .lines()
+        .partition(|line| line.starts_with('{'));
+    assert_says(&output.join("\n"), &[&checks]);
+    assert_says(&events.join("\n"), &[r#"{"progress":"#, "at 10%"]);
 }
 
 #[test]
@@ -77,7 +82,7 @@ fn check_is_refused_for_a_rollout_without_checks() {
     let releases = Releases::of(&["catalog"]);
     releases.expect(0, "rollout start catalog v2");
     for command in ["start catalog v2", "wait catalog"] {
-        let refused = releases.expect(5, &format!("rollout {command} --check true"));
+        let refused = releases.expect(1, &format!("rollout {command} --check true"));
         assert_says(&refused.stderr, &["started without --check"]);
     }
 }
@@ -111,7 +116,7 @@ fn check_without_an_answer_pauses_and_one_without_a_job_raises_an_alarm() {
 
 #[test]
 fn unknown_name_of_a_signal_is_refused_with_the_known_ones() {
-    let refused = Releases::of(&["catalog"]).expect(3, "rollout start catalog v2 --ignore speed");
+    let refused = Releases::of(&["catalog"]).expect(2, "rollout start catalog v2 --ignore speed");
     assert_says(
         &refused.stderr,
         &["failures, successes, responses", "speed"],

@@ -23,7 +23,7 @@ fn commands_wait_without_a_terminal() {
     let _caller = Caller::start(&releases, CATALOG, faults);
     releases
         .job("switch catalog v3 --timeout 5s", None)
-        .expect(7);
+        .expect(4);
     releases.job("switch catalog v2 --no-wait", None).expect(0);
 }
 
@@ -76,7 +76,7 @@ fn plan_file_with_a_mistake_changes_nothing() {
 
     for (text, problem) in mistakes {
         fs::write(&file, text).unwrap();
-        let refused = releases.expect(3, &format!("rollout start catalog v2 --plan {file}"));
+        let refused = releases.expect(2, &format!("rollout start catalog v2 --plan {file}"));
         assert_says(&refused.stderr, &["plan.toml", problem]);
     }
     assert_eq!(releases.weights("catalog"), only("v1"));
@@ -92,7 +92,7 @@ fn teardown_keeps_the_way_back_while_the_new_release_fails() {
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
 
-    let refused = releases.expect(5, "teardown catalog v1 --quiet 1s --wait");
+    let refused = releases.expect(1, "teardown catalog v1 --quiet 1s --wait");
     let said = [
         "30.0% of the",
         "trimtab rollback catalog v2",
@@ -102,6 +102,6 @@ fn teardown_keeps_the_way_back_while_the_new_release_fails() {
 
     // A rollback does not return to v3, and the flag does not allow the release with weight.
     releases.expect(0, "teardown catalog v3 --quiet 1s --wait");
-    releases.expect(5, "teardown catalog v2 --ignore-alarms");
+    releases.expect_error(1, "refused", "teardown catalog v2 --ignore-alarms");
     releases.expect(0, "teardown catalog v1 --quiet 1s --wait --ignore-alarms");
 }

@@ -10,7 +10,7 @@ use crate::process::{TRIMTAB, start};
 #[test]
 fn operator_pauses_resumes_promotes_and_aborts() {
     let releases = Releases::of(&["catalog"]);
-    releases.expect(4, "rollout wait catalog");
+    releases.expect_error(1, "not_found", "rollout wait catalog");
     let start = "rollout start catalog v2 --actor ann --reason friday";
     let tried = releases.expect(0, &format!("{start} --dry-run --wait"));
     assert_says(&tried.stdout, &["would be: v2 at 1%"]);
@@ -41,8 +41,8 @@ fn operator_pauses_resumes_promotes_and_aborts() {
         &["v2 5% 0%", "ROLLED BACK", "at 5%", "bob"],
     );
     releases.expect(0, "rollout abort catalog");
-    releases.expect(14, promote);
-    releases.expect(5, "rollout resume catalog");
+    releases.expect_error(1, "replaced", promote);
+    releases.expect_error(1, "refused", "rollout resume catalog");
     assert_eq!(releases.weights("catalog"), only("v1"));
     let history = releases.expect(0, "history catalog").stdout;
     assert_says(&history, &["rollback", "rollout: v2 paused", "bob: lunch"]);
@@ -60,24 +60,26 @@ fn pause_at_a_step_ends_the_wait() {
 #[test]
 fn wrong_plan_is_refused_with_its_flag() {
     let releases = Releases::of(&["catalog"]);
-    for (code, flag, value) in [
-        (3, "--steps", "60%,90%"),
-        (3, "--steps", "5%,1%"),
-        (3, "--pause-at", "7%"),
-        (3, "--bake", "2d"),
-        (3, "--step-time", "2d"),
-        (3, "--teardown-after", "31d"),
-        (3, "--threshold", "latency=2"),
-        (3, "--threshold", "latency=0.5x"),
-        (3, "--threshold", "restarts=2x"),
-        (3, "--ignore", "cpu:GET"),
-        (2, "--check", "true --no-wait"),
+    for (flag, value) in [
+        ("--steps", "60%,90%"),
+        ("--steps", "5%,1%"),
+        ("--pause-at", "7%"),
+        ("--bake", "2d"),
+        ("--step-time", "2d"),
+        ("--teardown-after", "31d"),
+        ("--threshold", "latency=2"),
+        ("--threshold", "latency=0.5x"),
+        ("--threshold", "restarts=2x"),
+        ("--ignore", "cpu:GET"),
     ] {
         let start = format!("rollout start catalog v2 {flag} {value}");
-        assert_says(&releases.expect(code, &start).stderr, &[flag]);
+        let rejected = releases.expect_error(2, "invalid_argument", &start);
+        assert_says(&rejected.stderr, &[flag]);
     }
-    releases.expect(4, "rollout start catalog v9");
-    releases.expect(5, "rollout start catalog v1");
+    let usage = releases.expect(2, "rollout start catalog v2 --check true --no-wait");
+    assert_says(&usage.stderr, &["--check"]);
+    releases.expect_error(1, "not_found", "rollout start catalog v9");
+    releases.expect_error(1, "refused", "rollout start catalog v1");
     assert_eq!(releases.weights("catalog"), only("v1"));
 }
 
@@ -90,7 +92,7 @@ fn second_start_joins_or_replaces() {
     assert_eq!(joined["joined"], true);
     assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v2": 100}));
 
-    let other = releases.expect(5, "rollout start catalog v3");
+    let other = releases.expect(1, "rollout start catalog v3");
     assert_says(&other.stderr, &["--replace"]);
     let second = releases.job("rollout start catalog v3 --replace --wait", None);
     second.until_said("v3 at 1%");
@@ -112,7 +114,7 @@ fn only_a_rollback_or_a_repair_changes_the_weights_of_a_rollout() {
         "shift catalog v1=50 v2=50",
         "teardown catalog v1",
     ] {
-        let refused = releases.expect(5, &format!("{change} --force"));
+        let refused = releases.expect(1, &format!("{change} --force"));
         assert_says(&refused.stderr, &["rollout promote", "rollout abort"]);
     }
     releases.expect(0, "policy catalog --slow-start 10s");
@@ -137,7 +139,7 @@ fn abort_without_a_ready_control_needs_force() {
     assert_eq!(releases.instances.remove(0).terminate(), Some(0));
     let shown = releases.expect(0, "rollout status catalog").stdout;
     assert_says(&shown, &["v1 cannot take all calls"]);
-    releases.expect(12, "rollout abort catalog");
+    releases.expect_error(3, "not_ready", "rollout abort catalog");
     releases.expect(0, "rollout abort catalog --force");
 }
 

@@ -63,5 +63,10 @@ fn secrets_have_no_key_of_the_ca_and_renewed_ones_work_with_the_old() {
     // A new CA would cut the running replicas off.
     fs::remove_dir_all(path("certs/ca")).unwrap();
     let refused = run(&command);
-    assert_eq!((refused.code, &*refused.stdout), (Some(5), ""));
+    assert_eq!((refused.code, &*refused.stdout), (Some(1), ""));
+    assert!(
+        refused.stderr.contains("its CA is not in"),
+        "{}",
+        refused.stderr
+    );
 }

@@ -26,7 +26,7 @@ fn deployer_changes_its_services_and_reaches_no_others() {
         .collect();
     let refused = |line: &str, reason: &str| {
         for line in [line.to_owned(), format!("{line} --dry-run")] {
-            let error = expect(&registry, "deployer/cart", 10, &line);
+            let error = expect(&registry, "deployer/cart", 1, &line);
             assert!(error.contains(reason), "{line}: {error}");
         }
     };
@@ -106,6 +106,8 @@ fn backup_job_saves_a_snapshot_and_does_nothing_else() {
     let file = registry.beside("registry.snap");
     let saved = registry.run_as("backup/cron", &["snapshot", "save", &file]);
     assert_eq!(saved.code, Some(0), "{}", saved.stderr);
-    expect(&registry, "backup/cron", 10, "services");
-    expect(&registry, "backup/cron", 10, "cluster remove 3");
+    for line in ["services --output=json", "cluster remove 3 --output=json"] {
+        let denied = registry.run_as("backup/cron", &Vec::from_iter(line.split(' ')));
+        denied.assert_error(1, "permission_denied");
+    }
 }

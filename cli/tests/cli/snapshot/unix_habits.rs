@@ -43,7 +43,9 @@ fn force_writes_through_a_link() {
     let (link, file) = (registry.beside("latest"), registry.beside("monday.snap"));
     fs::write(&file, "old").unwrap();
     symlink("monday.snap", &link).unwrap();
-    assert_eq!(registry.run(&["snapshot", "save", &link]).code, Some(5));
+    registry
+        .run(&["snapshot", "save", &link, "--output=json"])
+        .assert_error(1, "refused");
     registry.json(&["snapshot", "save", &link, "--force"]);
     assert!(Path::new(&link).is_symlink());
     assert_eq!(json(&["snapshot", "inspect", &file])["instances"], 2);

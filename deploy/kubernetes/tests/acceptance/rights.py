@@ -5,7 +5,7 @@ import json
 import stage
 from commands import ROOT, follow_guide, kubectl, kubectl_json, require, start, trimtab, trimtab_json, until
 
-PERMISSION_DENIED = 10
+PERMISSION_DENIED = '"reason":"permission_denied"'
 
 
 def foreign_pods(run):
@@ -107,8 +107,9 @@ def other_source(run):
 
     commands = ["switch catalog v1", "instance drain mixed of-b", "instance drain mixed by-run", "source remove b"]
     for command in commands:
-        code = trimtab(f"{command} --tls certs/source/a", may_fail=True).returncode
-        require(code == PERMISSION_DENIED, f"exit code {code} of {command}")
+        done = trimtab(f"{command} --tls certs/source/a --output json", may_fail=True)
+        denied = done.returncode == 1 and PERMISSION_DENIED in done.stderr
+        require(denied, f"{command} exited with {done.returncode}: {done.stderr}")
     a = Stream(run, "certs/source/a", "a")
     a.activate()
     refused = a.set_instances({"of-b": "127.0.0.3:80", "by-run": "127.0.0.4:80", "of-a": "127.0.0.5:80"})

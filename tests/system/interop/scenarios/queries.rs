@@ -90,7 +90,7 @@ pub(crate) fn play(_: &Installs, directory: &Path) {
     let refused = wait_until("Prometheus", || {
         Some(start("typo")).filter(|done| done.stderr.contains("increas"))
     });
-    assert_eq!(refused.code, Some(5), "{refused:?}");
+    assert_eq!(refused.code, Some(1), "{refused:?}");
     let checked = stage.registry.run(&["check", SERVICE]);
     assert!(
         checked.stdout.contains("× queries: the query `typo`"),
