@@ -93,7 +93,7 @@ enum Command {
     /// Give one group a share of the calls to try it
     #[command(after_help = canary::EXAMPLES)]
     Canary(canary::CanaryArgs),
-    /// Judge a release at the share that it has, and say by the exit code whether it is worse
+    /// Analyze a release at its current share, and roll it back if it's worse
     #[command(after_help = rollout::bake::EXAMPLES)]
     Bake(rollout::bake::BakeArgs),
     /// Set the weights of a service's groups

@@ -156,12 +156,9 @@ impl Controller {
             .ok()?;
         let mut status = self.admin.describe(name).await.inspect_err(log).ok()?;
 
-        // A bake moves no calls, so Argo need not know of it.
-        list.rollouts
-            .retain(|rollout| !rollout.plan().keeps_weights);
-        status
-            .rollout
-            .take_if(|rollout| rollout.plan().keeps_weights);
+        // The sync controller never starts a bake, so it treats a bake's moves as manual changes.
+        list.rollouts.retain(|rollout| !rollout.plan().is_bake);
+        status.rollout.take_if(|rollout| rollout.plan().is_bake);
 
         // The two reads are not atomic. If they disagree about the route or the newest rollout, a
         // decision could rest on a state that never existed. The next call reads again.

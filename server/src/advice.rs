@@ -28,6 +28,7 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
         Verb::ListInstances => (ActionKind::Command, format!("resolve {name}")),
         Verb::History => (ActionKind::Command, format!("history {name}")),
         Verb::Canary => (ActionKind::Command, format!("canary {name} {group}")),
+        Verb::Bake => (ActionKind::Command, format!("bake {name} {group}")),
         Verb::Shift => (
             ActionKind::Command,
             format!("shift {name} GROUP=PERCENT..."),

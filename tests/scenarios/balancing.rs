@@ -275,6 +275,7 @@ async fn call_in_flight_refuses_teardown_while_its_caller_moves_to_another_repli
     let teardown = Teardown {
         service: "catalog".to_owned(),
         group: "v1".to_owned(),
+        predecessors: false,
         quiet: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,

@@ -201,6 +201,7 @@ fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
             world.apply(&Command::Teardown(Teardown {
                 service: service(),
                 group: name(at),
+                predecessors: false,
                 end_streams_after_ms: 0,
                 expected: None,
                 change: change(),

@@ -262,6 +262,7 @@ async fn teardown_reaches_instances_at_every_replica() {
     let teardown = Teardown {
         service: "catalog".to_owned(),
         group: "v0".to_owned(),
+        predecessors: false,
         quiet: None,
         end_streams_after: None,
         ignore_alarms: false,

@@ -51,6 +51,7 @@ fn canary(basis_points: u32) -> ShiftTarget {
     ShiftTarget::Canary {
         group: "v2".to_owned(),
         share: CanaryShare::BasisPoints(basis_points),
+        replace: false,
     }
 }
 

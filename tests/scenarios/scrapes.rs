@@ -149,6 +149,7 @@ async fn tear_down(
     let teardown = Teardown {
         service: service.to_owned(),
         group: group.to_owned(),
+        predecessors: false,
         quiet: None,
         end_streams_after: None,
         ignore_alarms: false,

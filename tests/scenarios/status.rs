@@ -53,6 +53,7 @@ async fn caller_that_uses_an_older_route_is_named_with_its_age() {
     let canary = ShiftTarget::Canary {
         group: "v2".to_owned(),
         share: CanaryShare::Even,
+        replace: false,
     };
     let canary = [ServiceShift::new("catalog", canary)];
     let options = ChangeOptions::default();

@@ -163,6 +163,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
     let teardown = Teardown {
         service: "catalog".to_owned(),
         group: "v1".to_owned(),
+        predecessors: false,
         quiet: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,

@@ -301,6 +301,7 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
     let teardown = Teardown {
         service: "catalog".to_owned(),
         group: "v1".to_owned(),
+        predecessors: false,
         quiet: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,
@@ -383,6 +384,7 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
     let teardown = Teardown {
         service: "catalog".to_owned(),
         group: "v2".to_owned(),
+        predecessors: false,
         quiet: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,

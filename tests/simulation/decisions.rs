@@ -51,7 +51,7 @@ pub(crate) fn check(
             let is_canary = |registry: &Registry| {
                 let services = steered.into_iter().chain([new.name()]);
                 services
-                    .filter_map(|service| registry.rollouts().without_bakes(service).next())
+                    .filter_map(|service| registry.rollouts().of_service(service).next())
                     .filter_map(|newest| newest.canary(new.name()))
                     .any(|canary| canary.group == group.name)
             };

@@ -390,6 +390,7 @@ impl Script {
         let teardown = Teardown {
             service: read.service.clone(),
             group,
+            predecessors: false,
             end_streams_after_ms: 0,
             expected: None,
             change,

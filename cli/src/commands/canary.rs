@@ -10,18 +10,22 @@ use crate::context::Context;
 use crate::error::CliError;
 
 pub(crate) const EXAMPLES: &str = "\
-The other groups keep their proportions in the rest. With `even`, the shares follow the capacity of
-the ready instances: one instance of v42 beside 99 equal ones of v41 gets 1% of the calls. But
-`even` is at most 10%.
+The other groups divide the remaining traffic in their current proportions. With `even`, the share
+follows ready capacity, up to 10%: one instance of v42 alongside 99 of v41 receives 1%.
 
-A higher share is refused without --force if the group clearly fails more calls than the others, or
-is clearly slower. `trimtab bake` judges the canary more closely.
+The command is safe to repeat. It changes nothing if the release already has at least this share or
+is being baked; use `trimtab shift` to lower a share. Nothing rolls a canary back until you run
+`trimtab bake`.
+
+A higher share needs --force if the release is clearly slower than the others, has a clearly higher
+error rate, or didn't pass its latest bake.
 
 Examples:
   trimtab canary catalog v42                  the same share for each instance, at most 10%
-  trimtab canary catalog v42 --share 5%
+  trimtab canary catalog v42 --share 25%
   trimtab canary catalog v42 --share 1% --reason 'release 42' --dry-run
-  trimtab rollback catalog                    take it back, after any number of steps";
+  trimtab canary catalog v43 --replace        roll back an abandoned canary, and try v43 instead
+  trimtab rollback catalog                    roll it back, after any number of steps";
 
 #[derive(Debug, Args)]
 pub(crate) struct CanaryArgs {
@@ -39,9 +43,14 @@ pub(crate) struct CanaryArgs {
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
-    /// Give calls to a group that was rolled back. --force does not
+    /// Deploy a release that was rolled back or already replaced. --force does not
     #[arg(long)]
     retry: bool,
+
+    /// Take over from another release's unfinished deploy. That release is rolled back, unless it
+    /// was already switched to
+    #[arg(long)]
+    replace: bool,
 
     #[command(flatten)]
     change: ChangeArgs,
@@ -51,6 +60,7 @@ pub(crate) async fn run(args: &CanaryArgs, context: &Context) -> Result<(), CliE
     let target = ShiftTarget::Canary {
         group: args.group.clone(),
         share: args.share,
+        replace: args.replace,
     };
     let shift = ServiceShift {
         expected_route_revision: args.change.expected_revision(&args.service)?,

@@ -94,7 +94,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     {
         let message = "instances are still registering after the restore; nothing was changed";
         let hint = format!("repeat the command in {}", format_duration(left));
-        return Err(CliError::new(ErrorReason::Refused, message).hint(hint));
+        return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
     }
 
     let mut services: Vec<Rerouted> = statuses.iter().filter_map(plan).collect();

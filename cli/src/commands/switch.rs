@@ -15,6 +15,9 @@ once. Several services switch at one revision, all or none.
 Refused without --force if the group clearly fails more calls than the groups it replaces, or is
 clearly slower. For an hour afterwards, an alarm compares the service with the time before.
 
+A release whose latest bake is running or didn't pass needs --force too. A switch to a standby group
+counts as a return to the old release, so deploy a new build under a reused name with `canary` first.
+
 During a rollout, a switch to its canary is refused: use `trimtab rollout promote --all`. A switch
 to any other group is made, and ends the rollout.
 

@@ -45,8 +45,12 @@ Refused while the group has weight or calls in flight, while a caller has not co
 or if the group was called within --quiet. --force overrules these checks, except the one for
 weight. If the service has only this group, --force overrules that too, and ends the service.
 
-Also refused while the release that has replaced the group has an alarm about its calls, because
-its rollback would need the group. --ignore-alarms overrules only this check.
+Also rejected while the release that replaced the group has an alarm or didn't pass its latest bake,
+because a rollback would need the group. --ignore-alarms overrules only this check. A bake that is
+still running or held has to end first.
+
+--replaced-by succeeds if there is nothing left to tear down. It skips, with a warning, a group with
+a self-registered process that started after the switch, because that may be the next build.
 
 For long streams, use --end-streams-after 10m instead of --force. The group then gets no new calls.
 Its instances are told to stop when their last call has ended, after 10 minutes at the latest. Their
@@ -55,6 +59,7 @@ own grace period follows. You may interrupt the command: the registry does the w
 
 Examples:
   trimtab teardown catalog v41
+  trimtab teardown catalog --replaced-by v42
   trimtab teardown catalog v41 --quiet 5m
   trimtab teardown catalog v41 --end-streams-after 10m
   trimtab teardown catalog v41 --timeout 2m --reason 'v42 works well'";
@@ -65,7 +70,12 @@ pub(crate) struct TeardownArgs {
     service: String,
 
     /// The group to tear down
-    group: String,
+    #[arg(required_unless_present = "replaced_by")]
+    group: Option<String>,
+
+    /// Tear down the releases that this group replaced. It must have all traffic
+    #[arg(long, value_name = "GROUP", conflicts_with = "group")]
+    replaced_by: Option<String>,
 
     /// Required time without calls to the group [default: 30s, or 0s with --end-streams-after]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
@@ -75,7 +85,7 @@ pub(crate) struct TeardownArgs {
     #[arg(long, value_parser = positive_duration, value_name = "DURATION")]
     end_streams_after: Option<Duration>,
 
-    /// Tear it down although the release that has replaced it has an alarm, or has failed a bake
+    /// Tear it down although the release that has replaced it has an alarm, or didn't pass its bake
     #[arg(long)]
     ignore_alarms: bool,
 
@@ -93,9 +103,11 @@ struct Retirement {
 }
 
 pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), CliError> {
+    let named = args.group.as_ref().or(args.replaced_by.as_ref());
     let request = Teardown {
         service: args.service.clone(),
-        group: args.group.clone(),
+        group: named.cloned().unwrap_or_default(),
+        predecessors: args.replaced_by.is_some(),
         quiet: args.quiet,
         end_streams_after: args.end_streams_after,
         ignore_alarms: args.ignore_alarms,
@@ -106,6 +118,7 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
     let mut waited = Duration::ZERO;
     let send = async |options: &ChangeOptions| {
         let outcome = send_when_unused(args, context, &request, options).await;
+        context.output.clear_progress();
         waited = started.elapsed();
         outcome
     };
@@ -114,11 +127,12 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
     })
     .await?;
 
-    if !made.waits {
+    let groups = &made.outcome.groups;
+    if !made.waits || groups.is_empty() {
         return Ok(());
     }
-    let retirement = for_retirement(args, context, made.sent, waited).await?;
-    retirement.conclude(args, context)
+    let retirement = for_retirement(args, groups, context, made.sent, waited).await?;
+    retirement.conclude(&groups.join(" + "), context)
 }
 
 /// Sends the teardown. If the command waits, it repeats the request while the group is still in
@@ -139,17 +153,16 @@ async fn send_when_unused(
             answer => return answer,
         };
         if !waits || context.wait_left_beyond(extra_wait) < RETRY_INTERVAL + REQUEST_TIME {
-            // The command gives up. It reports a refusal and not `NotReady`, so that all failed
-            // checks of a teardown have the same exit code.
-            return Err(Error::Refused(reason));
+            return Err(Error::NotReady(reason));
         }
 
         if is_first_refusal {
             is_first_refusal = false;
-            context.output.note(&format!("waiting: {reason}"));
+            context.output.log_progress(&format!("waiting: {reason}"));
             extra_wait =
                 extra_wait.saturating_add(slowest_confirmation(context, &args.service).await);
         }
+        context.output.progress("the old release is still in use");
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -172,6 +185,7 @@ async fn slowest_confirmation(context: &Context, service: &str) -> Duration {
 /// registry accepted the teardown.
 async fn for_retirement(
     args: &TeardownArgs,
+    groups: &[String],
     context: &Context,
     sent: Instant,
     waited: Duration,
@@ -188,12 +202,22 @@ async fn for_retirement(
             // the group would seem to be gone.
             Ok(status) if status.possibly_stale => {}
             Ok(status) => {
-                let group = status.group(&args.group);
-                let is_gone = group.is_none();
-                let is_retiring = group.is_some_and(|group| group.state() == GroupState::Retiring);
-                in_flight = group.map_or(0, |group| group.in_flight);
+                // A supervisor can revive a group right after it's removed.
+                let mut left = status.groups;
+                left.retain(|group| {
+                    groups.contains(&group.name) && group.state() != GroupState::TornDown
+                });
+
+                let is_gone = left.is_empty();
+                let is_retiring = left
+                    .iter()
+                    .all(|group| group.state() == GroupState::Retiring);
+                in_flight = left.iter().map(|group| group.in_flight).sum();
                 remaining = status.instances;
-                remaining.retain(|detail| detail.instance().group == args.group);
+                remaining.retain(|detail| {
+                    left.iter()
+                        .any(|group| group.name == detail.instance().group)
+                });
 
                 let has_passed = |time| sent.elapsed() >= waited.saturating_add(time);
                 let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(has_passed);
@@ -217,7 +241,7 @@ async fn for_retirement(
         context.output.progress(&format!(
             "{} of {} still there, {} in flight, after {}",
             counted(remaining.len(), "instance"),
-            args.group,
+            groups.join(" + "),
             counted(format_count(in_flight), "call"),
             format_duration(sent.elapsed())
         ));
@@ -234,10 +258,10 @@ async fn for_retirement(
 }
 
 impl Retirement {
-    fn conclude(&self, args: &TeardownArgs, context: &Context) -> Result<(), CliError> {
+    fn conclude(&self, groups: &str, context: &Context) -> Result<(), CliError> {
         let elapsed = format_duration(Duration::from_micros((self.elapsed_ms * 1_000.0) as u64));
         if self.complete {
-            let text = self.success_text(&args.group, &elapsed);
+            let text = self.success_text(groups, &elapsed);
             context.output.ended("retirement", self, &text);
             return Ok(());
         }
@@ -246,7 +270,7 @@ impl Retirement {
             context.output.note(&remaining_table(&self.remaining));
         }
         let remaining = counted(self.remaining.len(), "instance");
-        let message = format!("{remaining} of {} still there after {elapsed}", args.group);
+        let message = format!("{remaining} of {groups} still there after {elapsed}");
         Err(CliError::new(ErrorReason::WaitTimeout, message)
             .hint("they continue to drain. Wait longer with --timeout")
             .report("retirement", self))
@@ -298,6 +322,10 @@ fn delete_commands(remaining: &[InstanceDetail]) -> String {
 }
 
 fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
+    if outcome.groups.is_empty() {
+        return format!("nothing to tear down in {}\n", args.service);
+    }
+
     let verb = match (outcome.dry_run, args.end_streams_after) {
         (true, _) => "would be told",
         (false, Some(_)) => "will be told",
@@ -314,7 +342,9 @@ fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
     };
     format!(
         "{} of {} {state}{stopped}, revision {}\n",
-        args.group, args.service, outcome.revision
+        outcome.groups.join(" + "),
+        args.service,
+        outcome.revision
     )
 }
 

@@ -17,13 +17,18 @@ pub(crate) fn has_ended(rollout: &Rollout) -> bool {
             | RolloutState::RolledBack
             | RolloutState::TakenOver
             | RolloutState::Passed
-            | RolloutState::Failed
-            | RolloutState::Inconclusive
+            | RolloutState::NotAnalyzed
     )
 }
 
 pub(crate) fn is_bake(rollout: &Rollout) -> bool {
-    rollout.plan().keeps_weights
+    rollout.plan().is_bake
+}
+
+/// Whether a bake is at the step where it can pass.
+pub(crate) fn is_at_starting_share(rollout: &Rollout) -> bool {
+    let next_step = rollout.step.map(|step| step as usize + 1);
+    is_bake(rollout) && next_step == Some(rollout.plan().steps_basis_points.len())
 }
 
 /// "rollout" or "bake".
@@ -35,10 +40,10 @@ pub(crate) fn noun(rollout: &Rollout) -> &'static str {
 pub(crate) fn style(rollout: &Rollout) -> Style {
     match rollout.state() {
         RolloutState::Done | RolloutState::Passed => GOOD,
-        RolloutState::Held | RolloutState::RolledBack | RolloutState::Failed => BAD,
+        RolloutState::Held | RolloutState::RolledBack => BAD,
         RolloutState::Paused
         | RolloutState::TakenOver
-        | RolloutState::Inconclusive
+        | RolloutState::NotAnalyzed
         | RolloutState::Unspecified => NOTICE,
         _ if rollout.stepped_back_from_basis_points.is_some() => NOTICE,
         RolloutState::Starting | RolloutState::Progressing => PLAIN,
@@ -63,10 +68,12 @@ pub(crate) fn state(rollout: &Rollout) -> String {
 
     match rollout.state() {
         RolloutState::Starting => "waits for its first step".to_owned(),
-        RolloutState::Progressing if is_bake(rollout) && !rollout.message.is_empty() => {
+        RolloutState::Progressing
+            if is_at_starting_share(rollout) && !rollout.message.is_empty() =>
+        {
             format!("bakes {at}, and has NOT PASSED yet")
         }
-        RolloutState::Progressing if is_bake(rollout) => match time_left(rollout) {
+        RolloutState::Progressing if is_at_starting_share(rollout) => match time_left(rollout) {
             Duration::ZERO => format!("bakes {at}"),
             left => format!("bakes {at} for {} more", format_seconds(left)),
         },
@@ -85,9 +92,11 @@ pub(crate) fn state(rollout: &Rollout) -> String {
         RolloutState::Done => format!("SHIPPED after {took}"),
         RolloutState::RolledBack => format!("ROLLED BACK after {took} {at}"),
         RolloutState::TakenOver => format!("TAKEN OVER after {took} {at}"),
+        RolloutState::Passed if rollout.cause() == RolloutCause::Operator => {
+            format!("PROMOTED after {took} {at}")
+        }
         RolloutState::Passed => format!("PASSED after {took} {at}"),
-        RolloutState::Failed => format!("FAILED after {took} {at}"),
-        RolloutState::Inconclusive => format!("has NO VERDICT after {took} {at}"),
+        RolloutState::NotAnalyzed => "was NOT ANALYZED".to_owned(),
         RolloutState::Unspecified => format!("{at}, in a state that this release does not know"),
     }
 }

@@ -25,12 +25,8 @@ mod steering;
 #[cfg(feature = "full")]
 mod webhook;
 
-const CHANGED: i32 = 1;
 const ROLLED_BACK: i32 = 5;
 const HELD: i32 = 6;
-const WORSE: i32 = 19;
-const INCONCLUSIVE: i32 = 20;
-const CONTROL_WORSE: i32 = 21;
 
 /// A plan whose steps pass by time, so that it needs no caller.
 const BY_TIME: &str = "--steps 10%,50% --step-time 1s --bake 1s --if-no-data continue";

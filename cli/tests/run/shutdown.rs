@@ -169,6 +169,7 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     let teardown = Teardown {
         service: SERVICE.into(),
         group: "v2".into(),
+        predecessors: false,
         quiet: Some(std::time::Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,

@@ -34,12 +34,14 @@ pub enum ShiftTarget {
     Weights(BTreeMap<String, u32>),
     /// All calls go to one group.
     SwitchTo(String),
-    /// One group gets a share. The other groups divide the rest in their current proportions.
+    /// One group gets at least a share. The others divide the rest in their current proportions.
     Canary {
         /// The new release.
         group: String,
         /// The share of that group.
         share: CanaryShare,
+        /// Roll back another canary, instead of failing.
+        replace: bool,
     },
     /// The weights do not change, only the policy or the rules.
     Keep,
@@ -133,6 +135,8 @@ pub struct Teardown {
     pub service: String,
     /// The group to remove.
     pub group: String,
+    /// Remove the releases that `group` replaced, instead of `group`, which must have all traffic.
+    pub predecessors: bool,
     /// The group must have had no calls for this time. `None`: 30 seconds, or 0 with
     /// `end_streams_after`.
     pub quiet: Option<Duration>,

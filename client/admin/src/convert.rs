@@ -37,7 +37,12 @@ pub(crate) fn shift_to_wire(shift: &ServiceShift) -> wire::ServiceShift {
                 .collect(),
         })),
         ShiftTarget::SwitchTo(group) => Some(Target::SwitchTo(group.clone())),
-        ShiftTarget::Canary { group, share } => Some(Target::Canary(wire::Canary {
+        ShiftTarget::Canary {
+            group,
+            share,
+            replace,
+        } => Some(Target::Canary(wire::Canary {
+            replace: *replace,
             group: group.clone(),
             basis_points: match share {
                 CanaryShare::Even => None,
@@ -72,9 +77,16 @@ pub(crate) fn rollback_to_wire(target: &RollbackTarget) -> wire::RollbackTarget 
 
 /// Converts a teardown. The options are not set.
 pub(crate) fn teardown_to_wire(teardown: &Teardown) -> Result<wire::TeardownRequest, Error> {
+    let (group, replaced_by) = if teardown.predecessors {
+        (String::new(), teardown.group.clone())
+    } else {
+        (teardown.group.clone(), String::new())
+    };
+
     Ok(wire::TeardownRequest {
         service: teardown.service.clone(),
-        group: teardown.group.clone(),
+        group,
+        replaced_by,
         expected_route_revision: teardown.expected_route_revision,
         quiet: duration_to_wire("quiet", teardown.quiet)?,
         options: None,

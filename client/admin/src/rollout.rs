@@ -61,8 +61,8 @@ pub struct Plan {
     pub check_timeout: Option<Duration>,
     /// Tear down the controls this long after the rollout is done, 1 s to 30 days.
     pub teardown_after: Option<Duration>,
-    /// Only judge the share that the canary has, for the time of `bake`. See [`Plan::into_bake`].
-    pub keeps_weights: bool,
+    /// Start at the canary's current share and never go above it. See [`Plan::into_bake`].
+    pub is_bake: bool,
 }
 
 /// A pause, resume, promotion or abort of the newest rollout of a service.
@@ -224,11 +224,12 @@ impl AdminClient {
 // === impl Plan ===
 
 impl Plan {
-    /// The plan of a bake with the signals and the `bake` time of this plan. A bake never changes a
-    /// weight, so the other options do not apply to it.
+    /// The plan of a bake with this plan's signals, `bake` time and `report_only`. The other
+    /// options don't apply to a bake.
     pub fn into_bake(self) -> Plan {
         Plan {
-            keeps_weights: true,
+            is_bake: true,
+            report_only: self.report_only,
             bake: self.bake,
             thresholds: self.thresholds,
             if_no_data: self.if_no_data,
@@ -266,7 +267,7 @@ impl Plan {
             ignore: or(self.ignore, other.ignore),
             check_timeout: or(self.check_timeout, other.check_timeout),
             teardown_after: or(self.teardown_after, other.teardown_after),
-            keeps_weights: or(self.keeps_weights, other.keeps_weights),
+            is_bake: or(self.is_bake, other.is_bake),
         }
     }
 
@@ -287,7 +288,7 @@ impl Plan {
             ignore: self.ignore.clone(),
             check_timeout: duration_to_wire("check_timeout", self.check_timeout)?,
             teardown_after: duration_to_wire("teardown_after", self.teardown_after)?,
-            keeps_weights: self.keeps_weights,
+            is_bake: self.is_bake,
         })
     }
 }

@@ -42,7 +42,7 @@ pub(crate) enum GroupState {
     Active,
     /// Carried traffic before.
     Standby,
-    /// A rollback took it back. It gets no calls.
+    /// Rolled back, or revived after a teardown. It receives no traffic, even as a fallback.
     RolledBack,
     /// Being torn down.
     Retiring,

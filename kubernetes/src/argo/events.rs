@@ -34,7 +34,7 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
     };
 
     let mut event = match rollout.state() {
-        RolloutState::Passed | RolloutState::Failed | RolloutState::Inconclusive => return None,
+        RolloutState::Passed | RolloutState::NotAnalyzed => return None,
         RolloutState::Starting | RolloutState::Unspecified => Event::normal(
             "Starting",
             format!("{canary} waits for its first step. {why}"),

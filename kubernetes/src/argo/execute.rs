@@ -143,6 +143,7 @@ impl Controller {
         let teardown = Teardown {
             service: releases.service.clone(),
             group: releases.stable.group.clone(),
+            predecessors: false,
             quiet: None,
             end_streams_after: None,
             ignore_alarms: false,

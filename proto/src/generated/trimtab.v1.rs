@@ -391,6 +391,7 @@ pub enum GroupState {
     Retiring = 4,
     RolledBack = 5,
     Remote = 6,
+    TornDown = 7,
 }
 impl GroupState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -406,6 +407,7 @@ impl GroupState {
             Self::Retiring => "GROUP_STATE_RETIRING",
             Self::RolledBack => "GROUP_STATE_ROLLED_BACK",
             Self::Remote => "GROUP_STATE_REMOTE",
+            Self::TornDown => "GROUP_STATE_TORN_DOWN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -418,6 +420,7 @@ impl GroupState {
             "GROUP_STATE_RETIRING" => Some(Self::Retiring),
             "GROUP_STATE_ROLLED_BACK" => Some(Self::RolledBack),
             "GROUP_STATE_REMOTE" => Some(Self::Remote),
+            "GROUP_STATE_TORN_DOWN" => Some(Self::TornDown),
             _ => None,
         }
     }
@@ -2423,7 +2426,7 @@ pub struct RolloutPlan {
     #[prost(string, repeated, tag = "15")]
     pub queries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "16")]
-    pub keeps_weights: bool,
+    pub is_bake: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2510,8 +2513,7 @@ pub enum RolloutState {
     RolledBack = 6,
     TakenOver = 7,
     Passed = 8,
-    Failed = 9,
-    Inconclusive = 10,
+    NotAnalyzed = 9,
 }
 impl RolloutState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2529,8 +2531,7 @@ impl RolloutState {
             Self::RolledBack => "ROLLOUT_STATE_ROLLED_BACK",
             Self::TakenOver => "ROLLOUT_STATE_TAKEN_OVER",
             Self::Passed => "ROLLOUT_STATE_PASSED",
-            Self::Failed => "ROLLOUT_STATE_FAILED",
-            Self::Inconclusive => "ROLLOUT_STATE_INCONCLUSIVE",
+            Self::NotAnalyzed => "ROLLOUT_STATE_NOT_ANALYZED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2545,8 +2546,7 @@ impl RolloutState {
             "ROLLOUT_STATE_ROLLED_BACK" => Some(Self::RolledBack),
             "ROLLOUT_STATE_TAKEN_OVER" => Some(Self::TakenOver),
             "ROLLOUT_STATE_PASSED" => Some(Self::Passed),
-            "ROLLOUT_STATE_FAILED" => Some(Self::Failed),
-            "ROLLOUT_STATE_INCONCLUSIVE" => Some(Self::Inconclusive),
+            "ROLLOUT_STATE_NOT_ANALYZED" => Some(Self::NotAnalyzed),
             _ => None,
         }
     }
@@ -2831,6 +2831,8 @@ pub struct Canary {
     pub group: ::prost::alloc::string::String,
     #[prost(uint32, optional, tag = "2")]
     pub basis_points: ::core::option::Option<u32>,
+    #[prost(bool, tag = "3")]
+    pub replace: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2981,6 +2983,8 @@ pub struct TeardownRequest {
     pub end_streams_after: ::core::option::Option<::prost_types::Duration>,
     #[prost(bool, tag = "7")]
     pub ignore_alarms: bool,
+    #[prost(string, tag = "8")]
+    pub replaced_by: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2993,6 +2997,8 @@ pub struct TeardownResponse {
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "4")]
     pub dry_run: bool,
+    #[prost(string, repeated, tag = "5")]
+    pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4621,6 +4627,10 @@ pub struct StartRolloutResponse {
     pub dry_run: bool,
     #[prost(message, repeated, tag = "6")]
     pub signals: ::prost::alloc::vec::Vec<SignalRule>,
+    #[prost(string, tag = "7")]
+    pub forecast: ::prost::alloc::string::String,
+    #[prost(bool, tag = "8")]
+    pub needs_own_bake: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

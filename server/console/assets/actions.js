@@ -1,7 +1,7 @@
 // The changes that the console can make. Each has its request, its command line, and its texts.
 
 /** @import { Action as Advised } from 'trimtab-api' */
-import { share } from './format.js';
+import { WHOLE, share } from './format.js';
 
 /**
  * @typedef {object} Action
@@ -43,17 +43,39 @@ export const switchTo = (service, group) => ({
   guard: 'revision',
 });
 
-/** @type {(service: string, group: string, basisPoints: number) => Action} */
-export const setShare = (service, group, basisPoints) => ({
+/**
+ * A canary only raises a share, so lowering one takes a shift that names every weight.
+ * @type {(service: string, group: string, basisPoints: number, current: Record<string, number>) => Pick<Action, 'path' | 'body' | 'words'>}
+ */
+function shareRequest(service, group, basisPoints, current) {
+  if (basisPoints >= (current[group] ?? 0)) {
+    const words = ['canary', service, group, '--share', share(basisPoints)];
+    return { path: 'canary', body: { group, basis_points: basisPoints }, words };
+  }
+
+  // Each group takes its part of what's left, so rounding can't change the total.
+  const weights = { [group]: basisPoints };
+  let leftBefore = WHOLE - current[group];
+  let left = WHOLE - basisPoints;
+  for (const [name, weight] of Object.entries(current).filter(([other]) => other !== group)) {
+    weights[name] = Math.round((left * weight) / leftBefore);
+    left -= weights[name];
+    leftBefore -= weight;
+  }
+
+  const shares = Object.entries(weights).map(([name, weight]) => `${name}=${share(weight)}`);
+  return { path: 'shift', body: { weights }, words: ['shift', service, ...shares] };
+}
+
+/** @type {(service: string, group: string, basisPoints: number, current: Record<string, number>) => Action} */
+export const setShare = (service, group, basisPoints, current) => ({
   service,
   label: 'Set share',
   title: `Set the share of ${group} in ${service}`,
   effect: 'The other groups keep their proportions in the rest. Nothing is rolled back automatically.',
-  path: 'canary',
-  body: { group, basis_points: basisPoints },
-  words: ['canary', service, group, '--share', share(basisPoints)],
+  ...shareRequest(service, group, basisPoints, current),
   guard: 'revision',
-  share: { basisPoints, change: (chosen) => setShare(service, group, chosen) },
+  share: { basisPoints, change: (chosen) => setShare(service, group, chosen, current) },
 });
 
 /** @type {(service: string, id: string) => Action} */

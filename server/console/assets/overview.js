@@ -12,7 +12,7 @@ import { h } from './dom.js';
 import { NOTHING, WHOLE, author, count, latency, percent, plural, rate, ratio } from './format.js';
 import { assignColours, weightBar } from './groups.js';
 import { ago, card, command, empty, facts, pager, searchField, table } from './parts.js';
-import { isBake, isFailing, isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
+import { isFailing, isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
 import { changeText } from './service/history.js';
 import { now } from './session.js';
 import { chosenOrder } from './sorting.js';
@@ -209,7 +209,7 @@ function rolloutItem(rollout, isServiceFaulty) {
       h('p', {}, rolloutState(rollout)),
       rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message))),
     steps(rollout),
-    h('div.actions', {}, isLive(rollout) && !isBake(rollout)
+    h('div.actions', {}, isLive(rollout)
       ? actionButton(steering(rollout).abort, isFailing(rollout) ? 'danger' : '')
       : h('span.muted', {}, ago(rollout.changed_at))));
 }

@@ -9,16 +9,16 @@ import { badge } from './parts.js';
 
 /** @type {Record<string, Tone>} */
 const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'bad', done: 'good', rolled_back: 'bad',
-  passed: 'good', failed: 'bad', inconclusive: 'warn' };
+  passed: 'good', not_analyzed: 'warn' };
 
 /** @param {Rollout} rollout */
 export const isLive = ({ state }) => ['starting', 'progressing', 'paused', 'held'].includes(state);
 
 /**
- * A bake only judges a share, so it has no buttons, and leaves the weights to the operator.
+ * A bake starts at the release's current share and never goes above it.
  * @param {Rollout} rollout
  */
-export const isBake = ({ plan }) => Boolean(plan?.keeps_weights);
+export const isBake = ({ plan }) => Boolean(plan?.is_bake);
 
 /** @param {Rollout} rollout */
 const signalsOf = ({ targets }) => targets.flatMap((target) => target.analysis?.signals ?? []);
@@ -44,8 +44,8 @@ export function rolloutBadge(rollout, isServiceFaulty = false) {
   if (state === 'done' && isServiceFaulty) return badge('warn', 'Shipped, and has alarms');
   if (state === 'held' && rollout.cause === 'service_worse') return badge('warn', 'Held');
   if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary fails');
-  if (state === 'progressing' && isBake(rollout)) return badge('info', 'Baking');
   if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null) return badge('warn', 'Stepped back');
+  if (state === 'progressing' && isBake(rollout)) return badge('info', 'Baking');
   return badge(TONES[state] ?? 'plain', state === 'done' ? 'Shipped' : label(state));
 }
 
@@ -61,8 +61,7 @@ export function rolloutState(rollout) {
   const canaries = [...new Set(targets.map((target) => target.canary))].join(', ');
   if (state === 'done') return `${canaries} has all calls`;
   if (state === 'starting') return `${canaries} waits for its first step`;
-  const at = step === null ? 'before its first step' : `at ${share(shares(rollout)[step])}`;
-  if (state !== 'progressing' && isBake(rollout)) return `The bake of ${canaries} ${at} has ended`;
+  const at = step === null ? 'before its first step' : `at ${share(shares(rollout)[step] ?? WHOLE)}`;
   if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
   const from = rollout.stepped_back_from_basis_points;
   if (from !== null) return `${canaries} ${at}, after a step back from ${share(from)}`;

@@ -229,7 +229,7 @@ fn watched_switch(service: &Service, now_ms: u64) -> Option<&RouteChange> {
 
 /// Whether the release of a switch was judged by a plan that may have accepted a difference.
 fn has_own_thresholds(registry: &Registry, switch: &RouteChange) -> bool {
-    let Some(rollout) = registry.rollouts().with_bakes(&switch.service).next() else {
+    let Some(rollout) = registry.rollouts().of_service(&switch.service).next() else {
         return false;
     };
     let judged = rollout.canary(&switch.service).map(|canary| &canary.group);

@@ -2,6 +2,7 @@
 
 mod address_reuse;
 mod allow_source;
+mod canary;
 mod drains;
 mod dry_run;
 mod expire_leases;

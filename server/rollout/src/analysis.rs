@@ -135,8 +135,9 @@ impl Analysis {
 
         let mut shared = Shared::decode(&checkpoint.shared[..]).unwrap_or_default();
         let health = shared.health.take();
-        // Every checkpoint of an analysis has a health state. So without one, the rollout is new.
-        if health.is_none() {
+        // Without a verdict the rollout is new, and any shared state is inherited.
+        if checkpoint.analysis.is_none() {
+            shared.old_streams = None;
             shared.clock = Clock::new(before, interval_seconds(plan));
         }
         shared.clock.seen = 0;
@@ -226,6 +227,15 @@ impl Analysis {
         if step.phase == Phase::Bake {
             self.bake = None;
         }
+    }
+
+    pub(crate) fn has_baseline(&self) -> bool {
+        self.health.has_baseline()
+    }
+
+    /// Makes the step's time start over, but keeps its evidence.
+    pub(crate) fn restart_clock(&mut self) {
+        self.shared.clock.counted = 0;
     }
 
     pub(crate) fn clock(&self) -> &Clock {

@@ -1,7 +1,7 @@
 //! Reads checkpoints, and converts the findings in them.
 
 use prost::Message as _;
-use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutFinding};
+use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutFinding, ServiceCheckpoint};
 use trimtab_proto::v1::{CanaryAnalysis, RolloutCause, SignalAnswer};
 use trimtab_registry::rollout::{Cause, Finding, Rollout};
 
@@ -25,10 +25,30 @@ pub fn cause_to_wire(cause: Cause) -> RolloutCause {
     }
 }
 
-/// The checkpoint of the leader's last move. Empty before the first move, and if it cannot be
-/// decoded: the analysis of the step then starts again.
+/// The checkpoint of the leader's last move. Before the first move, it contains only what a bake
+/// has inherited. If it can't be decoded it's empty, and the step's analysis starts over.
 pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
-    RolloutCheckpoint::decode(rollout.checkpoint.clone()).unwrap_or_default()
+    let stored = RolloutCheckpoint::decode(rollout.checkpoint.clone()).unwrap_or_default();
+    if stored.rollout_id == rollout.id.0 {
+        return stored;
+    }
+
+    // A bake inherits what the deploy has learned about the service and the old release. It
+    // collects its own evidence, because its thresholds may differ.
+    let services = stored
+        .services
+        .into_iter()
+        .map(|service| ServiceCheckpoint {
+            shared: service.shared,
+            ..ServiceCheckpoint::default()
+        });
+    RolloutCheckpoint {
+        rollout_id: rollout.id.0,
+        services: services.collect(),
+        is_way_back_broken: stored.is_way_back_broken,
+        step_back_reason: stored.step_back_reason,
+        ..RolloutCheckpoint::default()
+    }
 }
 
 /// Whether a checkpoint is about the current step of its rollout. A rollout can leave a step and

@@ -210,9 +210,9 @@ impl Controller {
                 judge.add(registry, rollout, &period.services, now_ms);
             }
 
-            let (mut next_move, finding) = judge.decide(registry, rollout);
+            let (mut next_move, mut finding) = judge.decide(registry, rollout);
             if next_move == Move::Stay && judge.is_teardown_due(rollout) {
-                next_move = tear_down(registry, rollout, &mut decisions);
+                (next_move, finding) = tear_down(registry, rollout, &mut decisions);
             }
 
             tracked.unsaved_intervals += 1;
@@ -311,28 +311,47 @@ fn is_news(rollout: &Rollout, next_move: Move, finding: &Finding) -> bool {
     }
 }
 
-/// Adds the teardown of each control that is left to `decisions`. Returns `Move::EndTeardown` if no
-/// control is left, and `Move::Stay` otherwise.
-fn tear_down(registry: &Registry, rollout: &Rollout, decisions: &mut Vec<Decision>) -> Move {
+/// Adds the teardown of each remaining control to `decisions`. Once none is left, returns
+/// `Move::EndTeardown` with a warning about any that were skipped.
+fn tear_down(
+    registry: &Registry,
+    rollout: &Rollout,
+    decisions: &mut Vec<Decision>,
+) -> (Move, Finding) {
     let before = decisions.len();
+    let mut skipped = Vec::new();
     for canary in &rollout.canaries {
-        let service = registry.service(&canary.service);
+        let Some(service) = registry.service(&canary.service) else {
+            continue;
+        };
+
+        // A newer group with the name of a control is another release.
         let controls = canary
             .controls
             .iter()
-            .filter_map(|name| service?.group(name));
-        // A newer group with the name of a control is another release.
-        let remaining = controls.filter(|group| !group.retiring && group.created < rollout.id);
-        decisions.extend(remaining.map(|group| Decision::TearDown {
-            id: rollout.id,
-            service: canary.service.clone(),
-            group: group.name.clone(),
-        }));
+            .filter_map(|name| service.group(name));
+        for group in controls.filter(|group| !group.retiring && group.created < rollout.id) {
+            if service.may_run_new_build(group) {
+                skipped.push(format!("{} {}", canary.service, group.name));
+            } else {
+                decisions.push(Decision::TearDown {
+                    id: rollout.id,
+                    service: canary.service.clone(),
+                    group: group.name.clone(),
+                });
+            }
+        }
     }
 
-    if decisions.len() == before {
-        Move::EndTeardown
-    } else {
-        Move::Stay
+    if decisions.len() > before {
+        return (Move::Stay, Finding::default());
     }
+    if skipped.is_empty() {
+        return (Move::EndTeardown, Finding::default());
+    }
+    let warning = format!(
+        "The teardown SKIPPED {}, where a process started after the switch and may be a new build",
+        skipped.join(", ")
+    );
+    (Move::EndTeardown, Finding::new(Cause::None, warning))
 }

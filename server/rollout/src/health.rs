@@ -18,7 +18,8 @@ use trimtab_proto::v1::{Metric, MetricUnit};
 use trimtab_registry::rejection;
 use trimtab_registry::rollout::{Plan, SAFE_SHARE_MAX};
 
-use self::baseline::{Baseline, CALLS_MIN};
+use self::baseline::Baseline;
+pub(crate) use self::baseline::CALLS_MIN;
 use self::successes::Successes;
 use crate::assessment::{Assessment, Classification, Context, format_value, metric};
 use crate::interval::Interval;
@@ -27,7 +28,6 @@ use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::{MINUTE, Phase, SETTLING, TREND, describe_time, interval_seconds};
-use crate::warm_up;
 
 /// The failure rate of the whole service, against its baseline.
 const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
@@ -71,6 +71,9 @@ pub(crate) struct State {
     /// The value of `recent_harm` when this step began, if the step is a step back.
     #[prost(message, optional, tag = "7")]
     before_step_back: Option<Tally>,
+    /// The length of the intervals that `successes` counts in.
+    #[prost(uint32, tag = "8")]
+    interval_seconds: u32,
 }
 
 /// The calls of one interval, for the whole service and for each release.
@@ -98,18 +101,19 @@ impl Health {
         plan: &Plan,
         settings: HealthSettings,
     ) -> Self {
-        let state = stored.unwrap_or_else(|| State {
-            baseline: Baseline::from_history(before, interval_seconds(plan), SERVICE_FAILURES),
-            // A rollout learns the usual successes from its first calls. A bake keeps weights that
-            // are already in effect, so its first calls may show harm by the canary, and it uses
-            // the history.
-            successes: if plan.keeps_weights {
-                Successes::from_history(before, interval_seconds(plan))
-            } else {
-                Successes::default()
-            },
+        let seconds = interval_seconds(plan);
+        let mut state = stored.unwrap_or_else(|| State {
+            baseline: Baseline::from_history(before, seconds, SERVICE_FAILURES),
             ..State::default()
         });
+
+        // A rollout learns the usual success rate from its first requests. A bake's first requests
+        // may already be harmed, so it uses the history, unless it has inherited a rate it can use.
+        if plan.is_bake && state.interval_seconds != seconds {
+            state.successes = Successes::from_history(before, seconds);
+        }
+        state.interval_seconds = seconds;
+
         Self {
             state,
             settings,
@@ -172,7 +176,10 @@ impl Health {
 
         let mut all = Values::sum([sides.canary, sides.control].into_iter());
         all.failures += Tally::new(1.0, 1.0) * interval.no_instance as f64;
-        all.failures.total += self.state.successes.add(interval, &self.settings.successes);
+        all.failures.total += self
+            .state
+            .successes
+            .add(context, interval, &self.settings.successes);
         self.window.push(Period {
             all,
             sides,
@@ -213,7 +220,8 @@ impl Health {
     fn is_usual_time(&self, context: &Context<'_>) -> bool {
         let step = context.step;
         if context.rollout.is_bake() {
-            return step.share < SAFE_SHARE_MAX;
+            // Like a rollout's first step, this is the deploy's only chance to observe the control.
+            return context.rollout.is_at_starting_share() && step.phase == Phase::Bake;
         }
 
         let is_small = step.share < SAFE_SHARE_MAX || !self.has_baseline();
@@ -240,12 +248,9 @@ impl Health {
         };
 
         let (classification, message) = match worse {
-            Some((MetricUnit::Milliseconds, slow)) if context.rollout.is_bake() => {
-                (self.slowness_in_bake(context), slow)
-            }
-            Some((_, worse)) => (Classification::ServiceWorse, worse),
+            Some(worse) => (Classification::ServiceWorse, worse),
             None => match recent_excess() {
-                Some((_, message)) => (Classification::ServiceUnsettled, message),
+                Some(message) => (Classification::ServiceUnsettled, message),
                 None => (Classification::Passes, String::new()),
             },
         };
@@ -262,12 +267,9 @@ impl Health {
         }
 
         let before = if context.rollout.is_bake() {
-            format!(
-                "{} got weight. The registry keeps the calls of one hour",
-                context.canary.group
-            )
+            "the switch"
         } else {
-            "the bake".to_owned()
+            "the bake"
         };
         let message = format!(
             "there is no baseline, because the control did not have {CALLS_MIN} calls, spread over \
@@ -300,7 +302,7 @@ impl Health {
     /// Describes a service that has failed most of its calls for a minute, in a bake that has no
     /// control. That is too much for any baseline, so the bake must not pass without one.
     fn describe_outage(&self, context: &Context<'_>) -> Option<String> {
-        if !context.rollout.plan.judges_only_service() || self.settings.failures.is_ignored {
+        if !context.step.relies_on_baseline || self.settings.failures.is_ignored {
             return None;
         }
 
@@ -322,30 +324,13 @@ impl Health {
         })
     }
 
-    /// How a bake classifies a latency beyond its threshold. A rollout steps back for it and tries
-    /// again. The verdict of a bake is final, so the release first gets its time to warm up.
-    fn slowness_in_bake(&self, context: &Context<'_>) -> Classification {
-        let latency = |skipped: u32| {
-            let periods = self.window.last(skipped + TREND).skip(skipped as usize);
-            let all = Values::sum(periods.map(|period| period.all));
-            Sides::new(all.latency.mean(), self.state.baseline.latency).both()
-        };
-
-        match latency(0).zip(latency(TREND)) {
-            Some((last, before)) if warm_up::has_ended(&context.clock, last, before) => {
-                Classification::LastingWorseMean
-            }
-            _ => Classification::WorseMean,
-        }
-    }
-
     /// Like [`Self::describe_excess`], but `None` until the window has `count` intervals.
     fn describe_lasting_excess(
         &self,
         context: &Context<'_>,
         count: u32,
         length: u32,
-    ) -> Option<(MetricUnit, String)> {
+    ) -> Option<String> {
         if self.window.last(count).len() < count as usize {
             return None;
         }
@@ -354,12 +339,7 @@ impl Health {
 
     /// Describes a value that is beyond its threshold in the last `count` intervals, and in each
     /// part of them. A part has `length` intervals.
-    fn describe_excess(
-        &self,
-        context: &Context<'_>,
-        count: u32,
-        length: u32,
-    ) -> Option<(MetricUnit, String)> {
+    fn describe_excess(&self, context: &Context<'_>, count: u32, length: u32) -> Option<String> {
         let periods: Vec<_> = self.window.last(count).map(|period| period.all).collect();
         let parts: Vec<_> = periods
             .chunks(length as usize)
@@ -387,7 +367,7 @@ impl Health {
             metric.name,
             context.canary.service,
         );
-        Some((metric.unit(), message))
+        Some(message)
     }
 
     /// Compares values with the baseline, which takes the place of the control.

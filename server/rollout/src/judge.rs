@@ -273,6 +273,15 @@ impl Judge {
             return (Move::Finalize, finding);
         }
 
+        // Otherwise a bake that couldn't step back would pass in the first healthy minute after
+        // spending its whole duration beyond the thresholds.
+        let is_service_worse = self
+            .classifications()
+            .any(|found| found == Classification::ServiceWorse);
+        if waits && is_service_worse && rollout.is_at_starting_share() {
+            self.services.iter_mut().for_each(Analysis::restart_clock);
+        }
+
         // People learn why a rollout is held from its change to the state `Held`. A rollout that is
         // already paused or held makes no such change when its canary begins to fail. So it sends a
         // warning instead, and only once.
@@ -308,11 +317,7 @@ impl Judge {
         let state = &mut self.state;
 
         match action {
-            Action::EndBake(Move::Pass) => (Move::Pass, self.passed_bake(rollout)),
-            Action::EndBake(verdict) => (verdict, finding),
-            // The order of the arms matters. A bake makes no move but its verdict, and a paused
-            // rollout makes no move but a rollback.
-            _ if rollout.is_bake() => stay,
+            // The order of the arms matters: a paused rollout makes no move but a rollback.
             Action::RollBack => (Move::RollBack, finding),
             _ if is_paused => stay,
             Action::StepBack => {
@@ -372,6 +377,10 @@ impl Judge {
         rollout.awaits_teardown
             && self.state.waits_for.is_none()
             && self.state.elapsed_intervals >= step::intervals_of(&rollout.plan, seconds)
+    }
+
+    pub(crate) fn has_baseline(&self) -> bool {
+        self.services.iter().all(Analysis::has_baseline)
     }
 
     fn has_worse_canary(&self) -> bool {
@@ -480,10 +489,7 @@ impl Judge {
             awaits_callers: !self.has_begun() && rollout.is_live(),
             dependency: self.dependency.as_ref().map(|suspect| &suspect.dependency),
             past: state,
-            unjudged_service: self
-                .services
-                .iter()
-                .find_map(|service| unjudged_service(&service.verdict)),
+            has_baseline: self.has_baseline(),
             has_full_controls,
             obstacle: &obstacle,
         };
@@ -534,11 +540,7 @@ impl Judge {
             calls < COLLECTED_CALLS && !service.clock().lacks_calls()
         };
 
-        // A bake gets no extra time, because the script that started it has said how long it wants
-        // to wait.
-        !rollout.is_bake()
-            && self.state.elapsed_intervals < limit
-            && self.services.iter().any(is_collecting)
+        self.state.elapsed_intervals < limit && self.services.iter().any(is_collecting)
     }
 
     /// Whether the time of the step runs. It begins when all polling callers use the step's
@@ -569,31 +571,15 @@ impl Judge {
             .all(|service| service.clock().seen >= window)
     }
 
-    /// The verdict of a bake that has passed.
-    fn passed_bake(&mut self, rollout: &Rollout) -> Finding {
-        self.keep_verdicts_of_bake();
-
-        let message = if rollout.plan.judges_only_service() {
-            summary::describe_whole_service(&self.services)
-        } else {
-            summary::describe_shipped(rollout, &self.services)
-        };
-        Finding::new(Cause::None, message)
-    }
-
-    fn keep_verdicts_of_bake(&mut self) {
-        for service in &mut self.services {
-            service.bake = Some(service.verdict.clone());
-        }
-    }
-
     /// The move after a step that has passed: a planned pause, or the next step.
     fn pass(&mut self, rollout: &Rollout) -> (Move, Finding) {
         let Some(step) = self.step(rollout) else {
             return (Move::Advance, Finding::default());
         };
         if step.phase == Phase::Bake {
-            self.keep_verdicts_of_bake();
+            for service in &mut self.services {
+                service.bake = Some(service.verdict.clone());
+            }
         }
 
         // After a step back, the steps that have had their pause do not pause again.
@@ -609,7 +595,9 @@ impl Judge {
             return (Move::Pause, Finding::new(Cause::PauseAt, message));
         }
 
-        let message = if rollout.is_at_last_step() {
+        let message = if step.relies_on_baseline {
+            summary::describe_whole_service(&self.services)
+        } else if rollout.is_at_last_step() {
             summary::describe_shipped(rollout, &self.services)
         } else {
             String::new()

@@ -14,6 +14,7 @@ mod assessment;
 mod checkpoint;
 mod clock;
 mod controller;
+mod forecast;
 mod health;
 mod interval;
 mod judge;
@@ -29,6 +30,7 @@ mod warm_up;
 
 pub use checkpoint::{cause_to_wire, is_of_current_step, stored_checkpoint, watches_service};
 pub use controller::{Controller, Decision, TICK};
+pub use forecast::Forecast;
 pub use judge::Judge;
 pub use metrics::ScrapeTarget;
 pub use queries::{Queries, Query, QueryTarget, check_queries};

@@ -9,11 +9,9 @@
 //!   first share. The exceptions are row 1, the obstacles in [`restrict`], and a release that has
 //!   shipped.
 
-mod bake;
-
 use trimtab_load::causes::{LikelyCause, RecentChange};
 use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_registry::rollout::{Cause, Finding, IfHeld, Move, Rollout, State};
+use trimtab_registry::rollout::{Cause, Finding, IfHeld, IfNoData, Rollout, State};
 
 use crate::assessment::Classification;
 use crate::sides::Side;
@@ -64,8 +62,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) dependency: Option<&'a Dependency>,
     /// How long the step has waited, how often the rollout has stepped back, and so on.
     pub(crate) past: &'a RolloutCheckpoint,
-    /// Why the whole service is not compared with its baseline.
-    pub(crate) unjudged_service: Option<&'a str>,
+    /// Whether every service has a baseline.
+    pub(crate) has_baseline: bool,
     /// Whether the controls have the capacity to take all calls back.
     pub(crate) has_full_controls: bool,
     /// Asks the registry why an action is not possible now.
@@ -88,8 +86,6 @@ pub(crate) enum Action {
     RollBack,
     /// The rollout goes to its first step, to see whether the controls can take all calls.
     TryRollBack,
-    /// A bake ends with this verdict.
-    EndBake(Move),
 }
 
 /// An action with its reason.
@@ -97,10 +93,6 @@ pub(crate) type Decided = (Action, Finding);
 
 /// Decides on the next move.
 pub(crate) fn decide(situation: &Situation<'_>) -> Decided {
-    if situation.rollout.is_bake() {
-        return bake::decide(situation, table(situation));
-    }
-
     let (mut action, finding) = restrict(situation, table(situation));
 
     // A wait becomes a hold when it exceeds its limit. A rollout that is already held stays held.
@@ -131,6 +123,7 @@ fn table(situation: &Situation<'_>) -> Decided {
         .or_else(|| service_is_worse(situation))
         .or_else(|| stepped_back_too_often(situation))
         .or_else(|| canary_is_suspected(situation))
+        .or_else(|| baseline_is_missing(situation))
         .or_else(|| evidence_is_missing(situation))
         .unwrap_or_else(|| nothing_is_wrong(situation))
 }
@@ -216,9 +209,8 @@ fn service_is_worse(situation: &Situation<'_>) -> Option<Decided> {
         .iter()
         .any(|service| service.only_side_beyond == Some(Side::Canary));
     let is_control_untested =
-        situation.is_above_repeated_bake() && rollout.is_live() && !is_canary_alone;
-    let can_move_back = rollout.step_back_target().is_some() || rollout.is_bake();
-    if !can_move_back || is_control_untested {
+        situation.is_above_repeated_bake() && !rollout.has_all_traffic() && !is_canary_alone;
+    if rollout.step_back_target().is_none() || is_control_untested {
         let sentence = if situation.is_stepped_back() && !rollout.has_shipped {
             "A step back has not ended that, so the canary's share is not the cause. But the \
              canary still runs: it may hold a lock, or run a job"
@@ -278,6 +270,27 @@ fn canary_is_suspected(situation: &Situation<'_>) -> Option<Decided> {
     Some((action, suspicion))
 }
 
+/// A bake above 50% can't pass without a baseline, and waiting won't produce one. It still runs for
+/// a minute first, so that an outage isn't reported as missing data.
+fn baseline_is_missing(situation: &Situation<'_>) -> Option<Decided> {
+    let rollout = situation.rollout;
+    if situation.has_baseline
+        || !situation.step?.relies_on_baseline
+        || rollout.plan.if_no_data == IfNoData::Continue
+    {
+        return None;
+    }
+
+    let action = if situation.has_seen_a_minute {
+        Action::Hold
+    } else {
+        WAIT_WITHOUT_LIMIT
+    };
+    let message = "a bake above 50% needs a baseline from the previous release, and there is none. \
+                   To continue without one, bake again with --replace --if-no-data continue";
+    Some((action, Finding::new(Cause::Analysis, message)))
+}
+
 /// Row 6: a signal is inconclusive, calls are too few, or callers still use the earlier weights.
 fn evidence_is_missing(situation: &Situation<'_>) -> Option<Decided> {
     let wait = Action::Wait(wait_limit(&situation.rollout.plan));
@@ -334,7 +347,7 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     let plan = &situation.rollout.plan;
     let past = situation.past;
     let verb = match action {
-        Action::Run | Action::Wait(_) | Action::Hold | Action::EndBake(_) => {
+        Action::Run | Action::Wait(_) | Action::Hold => {
             return (action, finding);
         }
         Action::Advance | Action::Return => {
@@ -348,8 +361,8 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     };
 
     // This is the action if the rollout cannot move back. An outage of the whole service often ends
-    // by itself, so a live rollout waits for that before it is held.
-    let in_place = if finding.cause == Cause::ServiceWorse && situation.rollout.is_live() {
+    // by itself, so a rollout below 100% waits for that before it is held.
+    let in_place = if finding.cause == Cause::ServiceWorse && !situation.rollout.has_all_traffic() {
         Action::Wait(WAIT_MAX)
     } else {
         Action::Hold

@@ -2,7 +2,7 @@
 
 mod calls;
 mod count;
-mod counts;
+pub(crate) mod counts;
 mod latency;
 mod means;
 pub(crate) mod options;
@@ -224,7 +224,7 @@ impl Signal {
             Source::Restarts(_) | Source::Baseline => true,
             // A bake ends with a verdict, and must not pass without calls. A shipped release is
             // only watched, so it needs none.
-            Source::Calls => plan.keeps_weights,
+            Source::Calls => plan.is_bake,
             _ => false,
         }
     }

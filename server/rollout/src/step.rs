@@ -40,6 +40,9 @@ pub struct Step {
     /// The minimum number of judged intervals.
     pub intervals: u32,
     pub(crate) phase: Phase,
+    /// Whether a bake passes or fails at this step, although the releases' loads are too different
+    /// for a close comparison.
+    pub(crate) relies_on_baseline: bool,
 }
 
 /// The place of a step in its plan.
@@ -50,7 +53,7 @@ pub(crate) enum Phase {
     Bake,
     /// Each instance of the canary has several times the load of one of the control.
     AfterBake,
-    /// The canary is not compared with its control: it has all calls, or most of them in a bake.
+    /// The canary is not compared with its control: it has all traffic.
     Shipped,
 }
 
@@ -60,17 +63,29 @@ impl Step {
         let share = plan.share(index);
         let bake = plan.bake_step();
         let (phase, seconds) = match index {
-            _ if plan.judges_only_service() => (Phase::Shipped, plan.bake_seconds),
             _ if index < bake => (Phase::BeforeBake, plan.step_seconds),
             _ if index == bake => (Phase::Bake, plan.bake_seconds),
             _ if share < WHOLE => (Phase::AfterBake, 2 * plan.step_seconds),
             _ => (Phase::Shipped, 2 * plan.step_seconds),
         };
+
+        // A bake's duration applies to its starting share. The steps below it are only for
+        // stepping back, and take no longer than they do by default.
+        let is_starting_share = plan.is_bake && index as usize + 1 == plan.steps.len();
+        let seconds = if is_starting_share {
+            plan.bake_seconds
+        } else if plan.is_bake {
+            seconds.min(Plan::default().bake_seconds)
+        } else {
+            seconds
+        };
+
         Self {
             index,
             share,
             intervals: intervals_of(plan, seconds),
             phase,
+            relies_on_baseline: is_starting_share && phase > Phase::Bake,
         }
     }
 
@@ -80,15 +95,14 @@ impl Step {
     }
 }
 
-/// The time of one judged interval: 5 s, or the time of a step if that is shorter. For a plan that
-/// keeps the weights, it is at most a twelfth of the bake.
+/// The time of one judged interval: 5 s, or the time of a step if that is shorter.
 pub fn interval(plan: &Plan) -> Duration {
     Duration::from_secs(interval_seconds(plan).into())
 }
 
 /// Tells the operator if the steps of a plan are so short that the windows of the judge shrink.
 pub fn short_interval_warning(plan: &Plan) -> Option<String> {
-    let cause = if plan.keeps_weights {
+    let cause = if plan.is_bake {
         "this bake is shorter than a minute".to_owned()
     } else {
         format!("--step-time is below {INTERVAL_SECONDS_MAX} s")
@@ -103,12 +117,7 @@ pub fn short_interval_warning(plan: &Plan) -> Option<String> {
 }
 
 pub(crate) fn interval_seconds(plan: &Plan) -> u32 {
-    let seconds = if plan.keeps_weights {
-        plan.bake_seconds / MINUTE
-    } else {
-        plan.step_seconds
-    };
-    seconds.clamp(1, INTERVAL_SECONDS_MAX)
+    plan.step_seconds.clamp(1, INTERVAL_SECONDS_MAX)
 }
 
 /// The intervals that cover a time.

@@ -85,7 +85,7 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         Ok(v1::IfNoData::Continue) => IfNoData::Continue,
         Err(_) => return Err(unknown("if_no_data", wire.if_no_data)),
     };
-    if wire.keeps_weights {
+    if wire.is_bake {
         check_bake(&wire)?;
     }
 
@@ -100,7 +100,7 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     }
 
     let plan = Plan {
-        keeps_weights: wire.keeps_weights,
+        is_bake: wire.is_bake,
         steps,
         step_seconds: seconds("step_time", wire.step_time)?.unwrap_or(default.step_seconds),
         bake_seconds: seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
@@ -139,15 +139,10 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
         ("pause_at", !wire.pause_at_basis_points.is_empty()),
         ("pause_for_checks", wire.pause_for_checks),
         ("if_held", wire.if_held() == v1::IfHeld::Rollback),
-        ("report_only", wire.report_only),
         ("teardown_after", wire.teardown_after.is_some()),
     ];
     match options.into_iter().find(|(_, is_set)| *is_set) {
-        Some((field, _)) => Err(Invalid::new(
-            field,
-            "set",
-            "must be unset with keeps_weights",
-        )),
+        Some((field, _)) => Err(Invalid::new(field, "set", "must be unset with is_bake")),
         None => Ok(()),
     }
 }
@@ -211,7 +206,7 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         ignore: plan.ignore.clone(),
         check_timeout: Some(time(plan.check_timeout_seconds)),
         teardown_after: plan.teardown_after_seconds.map(time),
-        keeps_weights: plan.keeps_weights,
+        is_bake: plan.is_bake,
     }
 }
 
@@ -225,7 +220,6 @@ pub(crate) fn rollout_state(state: State) -> v1::RolloutState {
         State::RolledBack => v1::RolloutState::RolledBack,
         State::TakenOver => v1::RolloutState::TakenOver,
         State::Passed => v1::RolloutState::Passed,
-        State::Failed => v1::RolloutState::Failed,
-        State::Inconclusive => v1::RolloutState::Inconclusive,
+        State::NotAnalyzed => v1::RolloutState::NotAnalyzed,
     }
 }

@@ -91,6 +91,7 @@ pub(crate) fn kind_of_group(state: GroupState) -> v1::GroupState {
         GroupState::Dark => v1::GroupState::Dark,
         GroupState::Active => v1::GroupState::Active,
         GroupState::Standby => v1::GroupState::Standby,
+        GroupState::TornDown => v1::GroupState::TornDown,
         GroupState::RolledBack => v1::GroupState::RolledBack,
         GroupState::Remote => v1::GroupState::Remote,
         GroupState::Retiring => v1::GroupState::Retiring,
@@ -228,6 +229,7 @@ fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
         }
         Some(service_shift::Target::Canary(canary)) => Target::Canary {
             group: GroupName::parse(&canary.group).map_err(|invalid| invalid.at("canary.group"))?,
+            replace: canary.replace,
             share: match canary.basis_points {
                 None => Share::Even,
                 Some(share) => Share::BasisPoints(
@@ -307,9 +309,25 @@ pub(crate) fn teardown(
     let end_streams_after = request
         .end_streams_after
         .map(|given| millis("end_streams_after", &given));
+
+    let group = match (request.group.as_str(), request.replaced_by.as_str()) {
+        (group, "") => GroupName::parse(group)?,
+        ("", successor) => {
+            GroupName::parse(successor).map_err(|invalid| invalid.at("replaced_by"))?
+        }
+        (group, _) => {
+            return Err(Invalid::new(
+                "group",
+                group,
+                "must be unset with replaced_by",
+            ));
+        }
+    };
+
     Ok(Teardown {
         service: ServiceName::parse(&request.service)?,
-        group: GroupName::parse(&request.group)?,
+        group,
+        predecessors: !request.replaced_by.is_empty(),
         end_streams_after_ms: end_streams_after.transpose()?.unwrap_or_default(),
         expected: revision(request.expected_route_revision),
         change: change_options(request.options, identity, at_ms)?,

@@ -45,7 +45,7 @@ impl Monitor {
                 .ok_or(RolloutRefusal::Unknown(Revision(*id))),
             Some(Key::Service(name)) => {
                 let service = self.known_service(&registry, name)?;
-                let newest = rollouts.with_bakes(&service).next();
+                let newest = rollouts.of_service(&service).next();
                 newest.ok_or(RolloutRefusal::NoneOfService(service))
             }
             None => {
@@ -90,7 +90,7 @@ impl Monitor {
             open_and_recent(&registry)
         } else {
             let service = self.known_service(&registry, &request.service)?;
-            rollouts.with_bakes(&service).collect()
+            rollouts.of_service(&service).collect()
         };
         listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
 

@@ -78,7 +78,7 @@ impl StoredState {
 
         let rollouts = registry.rollouts();
         let newest = rollouts
-            .with_bakes(name)
+            .of_service(name)
             .next()
             .filter(|rollout| rollout.is_open() || rollout.revision >= service.route_revision());
 

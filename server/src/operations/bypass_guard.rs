@@ -29,7 +29,7 @@ impl Operations {
     ) -> Result<Option<String>, String> {
         let registry = self.cluster.raft.registry();
         let service = &view.service;
-        let newest = registry.rollouts().with_bakes(service).next();
+        let newest = registry.rollouts().of_service(service).next();
         if newest.is_some_and(|rollout| rollout.plan.allow_bypass) {
             return Ok(None);
         }

@@ -152,33 +152,56 @@ impl Operations {
 
         // A dry run comes before the guards. If both would refuse the teardown, the reason that
         // `apply` gives is more precise.
-        self.decide_for(&client, Command::Teardown(command.clone()), true)
+        let planned = self
+            .decide_for(&client, Command::Teardown(command.clone()), true)
             .await?;
-        let mut notes = self
-            .guard_teardown(&mut command, quiet, ignores_alarms)
-            .await
-            .inspect_err(|status| debug!(reason = status.message(), "teardown refused"))?;
-        debug!(service = %command.service, group = %command.group, "teardown guards passed");
+        let Outcome::TornDown { groups, .. } = &planned else {
+            return Err(unexpected_outcome(&planned));
+        };
 
-        let eureka_instances = self.count_eureka_instances(&command);
-        if eureka_instances > 0 {
-            notes.push(format!(
-                "Eureka has no request that stops an instance, and {} has {eureka_instances}. Stop \
-                 them yourself",
-                command.group
-            ));
+        let mut notes = Vec::new();
+        let mut eureka_instances = 0;
+        for group in groups {
+            let mut single = Teardown {
+                group: group.clone(),
+                predecessors: false,
+                ..command.clone()
+            };
+            let warnings = self
+                .guard_teardown(&mut single, quiet, ignores_alarms)
+                .await
+                .inspect_err(|status| debug!(reason = status.message(), "teardown refused"))?;
+            debug!(service = %single.service, group = %single.group, "teardown guards passed");
+            notes.extend(warnings);
+            command.expected = single.expected;
+
+            let count = self.count_eureka_instances(&single);
+            if count > 0 {
+                eureka_instances += count;
+                notes.push(format!(
+                    "Eureka has no request that stops an instance, and {} has {count}. Stop them \
+                     yourself",
+                    single.group
+                ));
+            }
         }
 
-        match self
-            .decide_for(&client, Command::Teardown(command), dry_run)
-            .await?
-        {
+        // If nothing was selected, no guard has run, so the command must not select again.
+        let outcome = if groups.is_empty() {
+            planned
+        } else {
+            self.decide_for(&client, Command::Teardown(command), dry_run)
+                .await?
+        };
+        match outcome {
             Outcome::TornDown {
+                groups,
                 revision,
                 instances,
                 warnings,
             } => Ok(TeardownResponse {
                 revision: revision.0,
+                groups: groups.iter().map(ToString::to_string).collect(),
                 instances: instances.saturating_sub(eureka_instances),
                 warnings: advice::warnings(&warnings, notes),
                 dry_run,

@@ -94,7 +94,7 @@ fn refuses(finding: &Finding, group: &GroupName, service: &Service) -> bool {
 /// rollback is never refused for that, because the operator may know better.
 pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) -> Vec<String> {
     let warnings = changes.iter().filter_map(|change| {
-        let newest = before.rollouts().without_bakes(&change.service).next();
+        let newest = before.rollouts().of_service(&change.service).next();
         let rollout = newest.filter(|rollout| rollout.is_judged())?;
 
         let mut services = rollout

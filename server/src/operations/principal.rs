@@ -125,7 +125,7 @@ fn authorize(
         Command::SteerRollout(request) => {
             // The newest rollout is checked even if it has ended, because an abort also takes back
             // such a rollout.
-            let newest = registry.rollouts().without_bakes(&request.service).next();
+            let newest = registry.rollouts().of_service(&request.service).next();
             require_with_rollout(&request.service, newest)?;
 
             // The release is checked first, because the id that `pin_rollout` adds would count as

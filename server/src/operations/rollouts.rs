@@ -7,6 +7,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::{Outcome, Routed};
+use trimtab_rollout::Forecast;
 
 use crate::advice;
 use crate::convert;
@@ -52,13 +53,27 @@ impl Operations {
         }
         let query_warnings = self.try_queries(&client, &command).await?;
 
+        let requested = command.plan.clone();
         let outcome = self
             .decide_for(&client, Command::StartRollout(command), dry_run)
             .await?;
-        let signals = match &outcome {
-            Outcome::Rollout { rollout, .. } => trimtab_rollout::signal_rules(&rollout.plan),
-            _ => Vec::new(),
+        let Outcome::Rollout {
+            rollout: started, ..
+        } = &outcome
+        else {
+            return Err(unexpected_outcome(&outcome));
         };
+
+        let signals = trimtab_rollout::signal_rules(&started.plan);
+        let needs_own_bake =
+            started.is_bake() && started.is_live() && !started.plan.covers(&requested);
+        let forecast = Forecast::new(
+            &self.cluster.raft.registry(),
+            started,
+            &self.monitor.history_of_calls(),
+            wall_clock::now_ms(),
+        );
+        let warnings = query_warnings.into_iter().chain(forecast.warnings);
 
         let DescribedOutcome {
             mut rollout,
@@ -71,7 +86,9 @@ impl Operations {
             joined,
             signals,
             changes: routed(&outcome).1,
-            warnings: advice::warnings(&outcome.warnings, query_warnings),
+            warnings: advice::warnings(&outcome.warnings, warnings),
+            forecast: forecast.summary,
+            needs_own_bake,
             dry_run,
         })
     }

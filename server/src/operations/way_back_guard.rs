@@ -4,14 +4,13 @@ use tonic::Status;
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeRequest};
 use trimtab_registry::command::Teardown;
 use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::rollout::{Rollout, State};
 
 use crate::errors::unless_overruled;
 use crate::operations::Operations;
 
 impl Operations {
-    /// Refuses while a release that has replaced the group has an alarm about its calls, or has
-    /// failed its last bake.
+    /// Refuses while a release that has replaced the group has an alarm about its calls, or hasn't
+    /// passed its latest bake.
     pub(super) async fn check_way_back(&self, teardown: &Teardown) -> Result<(), Status> {
         let Teardown { service, group, .. } = teardown;
 
@@ -26,9 +25,11 @@ impl Operations {
             return Ok(());
         };
 
-        let newest = registry.rollouts().with_bakes(service).next();
-        let problem = match newest.filter(|bake| has_failed(bake, service, successor)) {
-            Some(bake) => format!("its last bake has failed: {}", bake.finding.message),
+        let unpassed = registry
+            .service(service)
+            .and_then(|service| registry.unpassed_bake(service, successor));
+        let problem = match unpassed {
+            Some(bake) => format!("its latest bake didn't pass ({})", bake.state),
             None => match self.alarm_about(service, successor).await? {
                 Some(alarm) => format!("service {service} has an alarm: {}", alarm.message),
                 None => return Ok(()),
@@ -58,9 +59,4 @@ impl Operations {
             _ => false,
         }))
     }
-}
-
-fn has_failed(bake: &Rollout, service: &ServiceName, group: &GroupName) -> bool {
-    let canary = bake.canary(service);
-    bake.state == State::Failed && canary.is_some_and(|canary| canary.group == *group)
 }

@@ -286,7 +286,7 @@ impl RolloutLedger {
                 }
             }
             Command::SteerRollout(asked) if asked.action == Action::Abort => {
-                let state = now.rollouts().without_bakes(&asked.service).next();
+                let state = now.rollouts().of_service(&asked.service).next();
                 let state = state.map(|rollout| rollout.state);
                 ensure(state == Some(State::RolledBack), "an abort had no effect")?;
             }

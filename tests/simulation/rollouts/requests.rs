@@ -44,7 +44,7 @@ impl World {
             .ledger
             .registry()
             .rollouts()
-            .without_bakes(&service)
+            .of_service(&service)
             .next();
         let canary = newest.and_then(|rollout| Some(rollout.canary(&service)?.group.clone()));
         let is_left_alone =

@@ -122,6 +122,7 @@ impl Console {
         let teardown = Teardown {
             service: SERVICE.to_owned(),
             group: group.to_owned(),
+            predecessors: false,
             quiet: Some(Duration::ZERO),
             end_streams_after: None,
             ignore_alarms: false,

@@ -70,7 +70,10 @@ pub(super) async fn other_releases(
 ) -> Result<Vec<Check>, CliError> {
     let mut checks = Vec::new();
     for group in &status.groups {
-        let is_release = matches!(group.state(), GroupState::Active | GroupState::Dark);
+        let is_release = matches!(
+            group.state(),
+            GroupState::Active | GroupState::Dark | GroupState::TornDown
+        );
         if !is_release || group.name == inspected.group {
             continue;
         }

@@ -21,6 +21,7 @@ pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<(&
             v1::GroupState::Standby => GroupState::Standby,
             v1::GroupState::Dark | v1::GroupState::Unspecified => GroupState::Dark,
             v1::GroupState::Retiring => GroupState::Retiring,
+            v1::GroupState::TornDown => GroupState::TornDown,
             v1::GroupState::RolledBack => GroupState::RolledBack,
             v1::GroupState::Remote => GroupState::Remote,
         };

@@ -1,11 +1,11 @@
-//! `trimtab bake`: judges a release at the share that it has. It is a rollout that never moves.
+//! `trimtab bake`: a rollout that starts at a release's current share and never goes above it.
 
 use std::time::Duration;
 
 use clap::Args;
 use trimtab_admin::args::SignalArgs;
 use trimtab_admin::rollout::{Plan, Start};
-use trimtab_proto::v1::GroupRef;
+use trimtab_proto::v1::{GroupRef, StartRolloutResponse};
 
 use super::plan_file::PlanFileArgs;
 use super::{screen, wait};
@@ -13,24 +13,24 @@ use crate::args::{RecordArgs, positive_duration};
 use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::rollout::has_ended;
 
 pub(crate) const EXAMPLES: &str = "\
-This is the gate of a deploy script. It has the signals and the verdict of a rollout, but it never
-moves calls, and refuses no other command. Up to 50%, the release is compared with the other groups.
-Above that, the service is compared with its baseline from before the release had weight. The
-registry keeps the calls of one hour for that.
+A bake analyzes a release like a rollout does, and waits, holds, steps back or rolls back under the
+same safeguards. It never goes above the share it started at, and only passes at that share. It runs
+in the registry, so it continues if this command is interrupted.
 
-It ends as soon as the release is found worse. A release that is only slow first gets some minutes
-to warm up. If the evidence is too little at the end of --for, it goes on for up to 1.5 times that
-time, but for no more than 15 further minutes. A repeated command with the same flags joins the
-running bake.
+Up to 50%, the release is compared with the other groups. Above that, the verdict rests on the
+service's baseline, which is inherited from the deploy's earlier bakes. Until a bake passes, the
+release gets no more traffic without --force, and the old release can't be torn down.
+
+The command is safe to repeat: it joins a running bake, and returns the stored result after a
+finished deploy. If the running bake has other signal options, it waits and then runs its own.
 
 Exit codes:
-  0   passed
-  14  another command has changed the weights, so there is no verdict
-  19  the release is worse: roll it back
-  20  there is too little evidence or no baseline, or the wait was ended
-  21  the old release is the one that fails: do not roll back
+  0  passed, or not analyzed because there is no previous release
+  5  rolled back, or taken over by another change
+  6  held, paused or interrupted; the analysis continues
 
 Examples:
   trimtab bake catalog v42 --for 5m
@@ -42,12 +42,20 @@ pub(crate) struct BakeArgs {
     /// The service
     service: String,
 
-    /// The release to judge. It must have weight
+    /// The release to analyze. It must be receiving traffic
     group: String,
 
     /// Minimum time of the bake [default: 10m]
     #[arg(long = "for", value_name = "DURATION", value_parser = positive_duration)]
     time: Option<Duration>,
+
+    /// Never change the weights: hold the bake and show the verdict instead
+    #[arg(long)]
+    report_only: bool,
+
+    /// Start over at the current share with these options, instead of joining an earlier bake
+    #[arg(long)]
+    replace: bool,
 
     #[command(flatten)]
     file: PlanFileArgs,
@@ -62,6 +70,7 @@ pub(crate) struct BakeArgs {
 pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliError> {
     let from_flags = Plan {
         bake: args.time,
+        report_only: args.report_only,
         ..args.signals.plan()
     };
     let start = Start {
@@ -70,32 +79,54 @@ pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliErr
             group: args.group.clone(),
         }],
         plan: from_flags.or(args.file.read()?).into_bake(),
-        replace: false,
+        replace: args.replace,
     };
 
+    loop {
+        let started = context
+            .admin
+            .start_rollout(&start, &args.record.options())
+            .await?;
+        announce(&started, context);
+        if started.dry_run {
+            return print_dry_run(&started, context);
+        }
+        if !started.needs_own_bake {
+            return wait::for_started(context, started.rollout(), None).await;
+        }
+
+        wait::for_earlier_bake(context, started.rollout()).await?;
+    }
+}
+
+fn announce(started: &StartRolloutResponse, context: &Context) {
     let output = context.output;
-    let started = context
-        .admin
-        .start_rollout(&start, &args.record.options())
-        .await?;
-    let bake = started.rollout();
+    let id = started.rollout().id;
+    if started.needs_own_bake {
+        output.log_progress(&format!(
+            "waiting for bake {id}, which has other options, before starting this one"
+        ));
+    } else if started.joined && has_ended(started.rollout()) {
+        output.log_progress(&format!(
+            "this deploy was already baked: showing the result of bake {id}"
+        ));
+    } else if started.joined {
+        output.log_progress(&format!("joined bake {id}"));
+    }
+
+    if !started.forecast.is_empty() {
+        output.log_progress(&started.forecast);
+    }
     for warning in &started.warnings {
         output.warn(warning);
     }
+}
 
-    if started.dry_run {
-        output.result(&started, |_| {
-            screen::change_text(bake, started.dry_run, context.uses_tls)
-                + &screen::analysis::rules(&started.signals)
-        })?;
-        output.note(change::DRY_RUN);
-        return Ok(());
-    }
-
-    if started.joined {
-        output.note(&format!("joined bake {}", bake.id));
-    }
-    // A bake has no steps, so there is no `--check` command to run.
-    let check_runner = None;
-    wait::for_started(context, bake, check_runner).await
+fn print_dry_run(started: &StartRolloutResponse, context: &Context) -> Result<(), CliError> {
+    context.output.result(started, |_| {
+        screen::change_text(started.rollout(), started.dry_run, context.uses_tls)
+            + &screen::analysis::rules(&started.signals)
+    })?;
+    context.output.note(change::DRY_RUN);
+    Ok(())
 }

@@ -7,7 +7,8 @@ use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState, RolloutTarget, Sign
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::rollout::{
-    awaited_step, canaries, has_ended, is_bake, noun, release, sentence, service, style,
+    awaited_step, canaries, has_ended, is_at_starting_share, is_bake, noun, release, sentence,
+    service, style,
 };
 use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
 
@@ -115,7 +116,7 @@ fn safety(rollout: &Rollout) -> String {
         let teardown = format!("{} {when}", controls(rollout, |_| true));
         return wrapped("teardown:", PLAIN, &teardown);
     }
-    if has_ended(rollout) || rollout.step.is_none() || is_bake(rollout) {
+    if has_ended(rollout) || rollout.step.is_none() {
         return String::new();
     }
 
@@ -128,7 +129,13 @@ fn safety(rollout: &Rollout) -> String {
         .flat_map(|target| &target.analysis)
         .flat_map(|analysis| &analysis.signals)
         .any(|signal| signal.answer() == SignalAnswer::Worse);
-    if has_worse_signal {
+    // At 100% there is no control to collect evidence against.
+    if has_worse_signal
+        || rollout
+            .targets
+            .iter()
+            .all(|target| target.basis_points == WHOLE)
+    {
         return rollback_line(rollout);
     }
     wrapped("evidence:", PLAIN, &evidence(rollout)) + &rollback_line(rollout)
@@ -219,14 +226,13 @@ fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
     let abort = steer("abort", "to go back");
 
     match rollout.state() {
-        RolloutState::Passed => Vec::new(),
-        RolloutState::Inconclusive if rollout.cause() == RolloutCause::ControlWorse => {
-            vec![(format!("status {service}"), "to compare the releases")]
+        RolloutState::Passed | RolloutState::NotAnalyzed => Vec::new(),
+        RolloutState::Held if is_at_starting_share(rollout) => {
+            vec![steer("promote", "to accept it without a verdict"), abort]
         }
-        RolloutState::Failed | RolloutState::Inconclusive => {
-            vec![(format!("rollback {release}"), "to take it back")]
+        RolloutState::RolledBack if is_bake(rollout) => {
+            vec![(format!("canary {release} --retry"), "to try again")]
         }
-        RolloutState::Progressing if is_bake(rollout) => Vec::new(),
         RolloutState::Starting | RolloutState::Unspecified => vec![abort],
         RolloutState::Progressing => vec![steer("pause", "to stay at this step"), abort],
         RolloutState::Paused if awaited_step(rollout).is_some() => {

@@ -63,13 +63,14 @@ struct Answer<'a> {
 
 pub(super) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let key = RolloutKey::Service(args.service.clone());
-    for_answer(
+    let answer = for_answer(
         context,
         key,
         args.group.as_deref(),
         args.check.runner(&default_actor()),
     )
-    .await
+    .await?;
+    conclude(context, &answer).await
 }
 
 /// Follows a rollout or a bake that this command has started or joined.
@@ -86,17 +87,34 @@ pub(super) async fn for_started(
         }
     }
 
-    for_answer(context, RolloutKey::Id(rollout.id), None, check).await
+    let answer = for_answer(context, RolloutKey::Id(rollout.id), None, check).await?;
+    conclude(context, &answer).await
 }
 
-/// Follows a rollout, and prints how it ended. Succeeds only if it is shipped, or a bake has
-/// passed.
+/// Follows a bake that must pass before this command can start its own. Prints no result if it
+/// passes, so that stdout contains only one.
+pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Result<(), CliError> {
+    let answer = for_answer(context, RolloutKey::Id(bake.id), None, None).await?;
+    if matches!(answer.state(), RolloutState::Passed | RolloutState::Done) {
+        return Ok(());
+    }
+
+    let hint = "that bake has other options. To start over with these, use --replace";
+    conclude(context, &answer)
+        .await
+        .map_err(|error| match error.reason() {
+            ErrorReason::Held => error.hint(hint),
+            _ => error,
+        })
+}
+
+/// Follows a rollout until it ends or needs an operator.
 async fn for_answer(
     context: &Context,
     key: RolloutKey,
     group: Option<&str>,
     check: Option<CheckRunner>,
-) -> Result<(), CliError> {
+) -> Result<Rollout, CliError> {
     let admin = context.admin.clone().with_deadline(DEFAULT_DEADLINE);
     let mut progress = Progress::new(context);
     let interrupted = asked_to_stop()?;
@@ -112,8 +130,8 @@ async fn for_answer(
     progress.erase()?;
 
     match ended {
-        Ok(followed) => conclude(context, &followed?).await,
-        Err(why) => give_up(context, &why, &progress),
+        Ok(followed) => followed,
+        Err(why) => Err(give_up(context, &why, &progress)),
     }
 }
 
@@ -217,7 +235,7 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
             (ErrorReason::RolledBack, "not shipped")
         }
         RolloutState::TakenOver => (ErrorReason::RolledBack, "not shipped"),
-        RolloutState::Passed => return print_result,
+        RolloutState::Passed | RolloutState::NotAnalyzed => return print_result,
         _ => (ErrorReason::Held, "not finished"),
     };
     let message = format!("{answer}: {}", summary(rollout));
@@ -225,12 +243,12 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
 }
 
 /// Prints the last known state of a rollout that has no answer yet.
-fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliError> {
+fn give_up(context: &Context, why: &str, progress: &Progress) -> CliError {
     let outage = progress.outage();
     let Some(rollout) = progress.last() else {
         let cause = outage.unwrap_or("no replica has answered");
         let message = format!("{why}, and the state of the rollout is unknown: {cause}");
-        return Err(CliError::new(ErrorReason::Held, message));
+        return CliError::new(ErrorReason::Held, message);
     };
 
     // An error is ignored, because a closed stdout would end the command with the exit code 0.
@@ -244,17 +262,17 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliE
         Some(outage) => format!("{why}; the state that is shown may be old: {outage}"),
     };
 
-    let check = if rollout.plan().pause_for_checks {
-        " --check COMMAND"
-    } else {
-        ""
-    };
     let release = release(rollout);
-    Err(CliError::new(ErrorReason::Held, message)
-        .hint(format!(
-            "to wait again: trimtab rollout wait {release}{check}"
-        ))
-        .hint(format!("to go back: trimtab rollout abort {release}")))
+    let wait = if is_bake(rollout) {
+        "repeat this command".to_owned()
+    } else if rollout.plan().pause_for_checks {
+        format!("trimtab rollout wait {release} --check COMMAND")
+    } else {
+        format!("trimtab rollout wait {release}")
+    };
+    CliError::new(ErrorReason::Held, message)
+        .hint(format!("to wait again: {wait}"))
+        .hint(format!("to go back: trimtab rollout abort {release}"))
 }
 
 fn print(context: &Context, rollout: &Rollout) -> Result<(), CliError> {

@@ -395,7 +395,7 @@ fn state_cell(state: GroupState) -> Cell {
     let style = match state {
         GroupState::Active => GOOD,
         GroupState::RolledBack | GroupState::Retiring | GroupState::Unspecified => NOTICE,
-        GroupState::Dark | GroupState::Remote => FAINT,
+        GroupState::Dark | GroupState::TornDown | GroupState::Remote => FAINT,
         GroupState::Standby => PLAIN,
     };
     Cell::styled(state.to_string(), style)

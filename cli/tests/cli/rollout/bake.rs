@@ -1,10 +1,10 @@
-//! `trimtab bake` tells its answers apart by exit codes, and never moves calls.
+//! `trimtab bake` acts on its own verdict, and has a rollout's exit codes.
 
 use serde_json::json;
 use trimtab_tests::eventually::wait_until;
 
 use super::caller::{Caller, Faults};
-use super::{CHANGED, CONTROL_WORSE, INCONCLUSIVE, Releases, WORSE, assert_says, only};
+use super::{HELD, ROLLED_BACK, Releases, assert_says, only};
 
 const CATALOG: &[&str] = &["catalog"];
 
@@ -16,10 +16,11 @@ fn bake_with(faults: Faults, code: i32) -> String {
     releases.expect(0, "canary catalog v2 --share 20% --wait");
 
     let done = releases.expect(code, "bake catalog v2 --for 6s");
-    assert_eq!(
-        releases.weights("catalog"),
-        json!({"v1": 8_000, "v2": 2_000})
-    );
+    let weights = match code {
+        ROLLED_BACK => only("v1"),
+        _ => json!({"v1": 8_000, "v2": 2_000}),
+    };
+    assert_eq!(releases.weights("catalog"), weights);
     done.stdout
 }
 
@@ -30,22 +31,22 @@ fn healthy_release_passes() {
 }
 
 #[test]
-fn failing_release_is_worse() {
+fn failing_release_is_rolled_back() {
     let faults = Faults {
         failed_percent: 30,
         ..Faults::default()
     };
-    let said = ["failures WORSE", "trimtab rollback catalog v2"];
-    assert_says(&bake_with(faults, WORSE), &said);
+    let said = ["failures WORSE", "trimtab canary catalog v2 --retry"];
+    assert_says(&bake_with(faults, ROLLED_BACK), &said);
 }
 
 #[test]
-fn failing_old_release_has_its_own_exit_code() {
+fn hotfix_for_a_failing_release_passes() {
     let faults = Faults {
         control_failed_percent: 30,
         ..Faults::default()
     };
-    let shown = bake_with(faults, CONTROL_WORSE);
+    let shown = bake_with(faults, 0);
     assert_says(&shown, &["A rollback may do harm"]);
     assert!(!shown.contains("trimtab rollback"), "{shown}");
 }
@@ -78,22 +79,28 @@ fn failed_bake_keeps_the_way_back_without_an_alarm() {
         ..Faults::default()
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
-    releases.expect(WORSE, "bake catalog v2 --for 30s");
+    releases.expect(HELD, "bake catalog v2 --for 30s --report-only");
+    releases.expect_error(1, "refused", "switch catalog v2");
 
     releases.expect(0, "switch catalog v2 --force");
-    let refused = releases.expect(5, "teardown catalog v1 --dry-run");
-    assert_says(&refused.stderr, &["its last bake has failed"]);
+    let refused = releases.expect(1, "teardown catalog v1 --dry-run");
+    assert_says(&refused.stderr, &["its latest bake didn't pass"]);
 }
 
 #[test]
 fn release_without_calls_does_not_pass() {
     let releases = Releases::of(CATALOG);
-    let refused = releases.expect(5, "bake catalog v2 --for 1s");
+    let refused = releases.expect(1, "bake catalog v2 --for 1s");
     assert_says(&refused.stderr, &["trimtab canary catalog v2"]);
 
     releases.expect(0, "canary catalog v2");
-    releases.expect(INCONCLUSIVE, "bake catalog v2 --for 1s");
-    releases.expect(0, "bake catalog v2 --for 1s --if-no-data continue");
+    releases.expect(HELD, "bake catalog v2 --for 1s");
+    let joined = releases.expect(HELD, "bake catalog v2 --for 1s --if-no-data continue");
+    assert_says(&joined.stderr, &["--replace"]);
+    releases.expect(
+        0,
+        "bake catalog v2 --for 1s --if-no-data continue --replace",
+    );
 }
 
 #[test]
@@ -102,20 +109,51 @@ fn release_with_all_calls_is_not_its_own_baseline() {
     releases.expect(0, "switch catalog v2");
     let _caller = Caller::start(&releases, CATALOG, Faults::default());
 
-    let done = releases.expect(INCONCLUSIVE, "bake catalog v2 --for 6s");
-    assert_says(&done.stdout, &["only the whole service can be judged"]);
+    let done = releases.expect(HELD, "bake catalog v2 --for 6s");
+    assert_says(&done.stdout, &["needs a baseline"]);
+    releases.expect_error(1, "refused", "teardown catalog --replaced-by v2");
 }
 
 #[test]
-fn change_of_the_weights_is_not_blocked_and_ends_the_bake() {
+fn moving_traffic_away_is_not_blocked_and_ends_the_bake() {
     let releases = Releases::of(CATALOG);
-    for change in ["canary catalog v2 --share 30%", "rollback catalog v2"] {
-        releases.expect(0, "canary catalog v2 --share 20%");
-        let job = releases.job("bake catalog v2 --for 10m", None);
+    for change in ["shift catalog v1=90 v2=10", "rollback catalog v2"] {
+        releases.expect(0, "canary catalog v2 --share 20% --force");
+        let job = releases.job("bake catalog v2 --for 10m --output json", None);
         job.until_said("v2 bakes at 20%");
 
         releases.expect(0, change);
-        job.expect(CHANGED);
+        job.expect(ROLLED_BACK);
     }
     assert_eq!(releases.weights("catalog"), only("v1"));
+}
+
+#[test]
+fn bake_with_other_options_runs_after_the_one_it_joins() {
+    let releases = Releases::of(CATALOG);
+    releases.expect(0, "canary catalog v2 --share 20%");
+    let first = releases.job("bake catalog v2 --for 10m --ignore latency", None);
+    first.until_said("v2 bakes at 20%");
+    let second = releases.job("bake catalog v2 --for 1s", None);
+    second.until_said("has other options");
+
+    releases.expect(0, "rollout promote catalog v2");
+    first.expect(0);
+    second.expect(HELD);
+}
+
+#[test]
+fn teardown_removes_every_replaced_release_after_the_switch() {
+    let releases = Releases::of(CATALOG);
+    releases.expect(0, "shift catalog v1=50 v2=50");
+    releases.expect(0, "canary catalog v3 --share 20%");
+    releases.expect_error(1, "refused", "teardown catalog --replaced-by v3");
+
+    releases.expect(0, "switch catalog v3");
+    for groups in [json!(["v1", "v2"]), json!([])] {
+        assert_eq!(
+            releases.json("teardown catalog --replaced-by v3")["groups"],
+            groups
+        );
+    }
 }

@@ -9,7 +9,7 @@ use trimtab_tests::eventually::wait_at_most;
 use trimtab_tests::process::{Process, log_file, user_command};
 use trimtab_tests::registry::Registry;
 
-use super::{Releases, WORSE, assert_says, only, words};
+use super::{ROLLED_BACK, Releases, assert_says, only, words};
 use crate::process::{TRIMTAB, start_registry};
 
 const GUIDE: &str = include_str!("../../../../docs/guides/script.md");
@@ -90,19 +90,18 @@ fn start_script(registry: &Registry, directory: &Path) -> Process {
     let (_, rest) = GUIDE.split_once("```sh\n").unwrap();
     let (script, _) = rest.split_once("```").unwrap();
 
+    let bake = format!("--for {BAKE_TIME} {THRESHOLD}");
+    let script = script
+        .replace("v42", "v2")
+        .replace("25%", "40%")
+        .replace("--for 10m", &bake)
+        .replace("--for 30m", &bake);
+
     let programs = Path::new(TRIMTAB).parent().unwrap().display();
     let script = format!("exec >&2\nPATH={programs}:$PATH\n{script}");
-    let mut command = user_command(
-        "sh",
-        &["-c", &script, "deploy", "catalog", "v1", "v2", THRESHOLD],
-    );
+    let mut command = user_command("sh", &["-c", &script]);
     command
         .env("TRIMTAB_ENDPOINTS", registry.endpoints())
-        .envs([
-            ("SHARE", "40%"),
-            ("CANARY_TIME", BAKE_TIME),
-            ("BAKE_TIME", BAKE_TIME),
-        ])
         .stderr(log_file("script", directory));
     Process::start_with_lines_and_stderr("deploy", command)
 }
@@ -117,35 +116,42 @@ fn healthy_release_ships_and_the_old_one_is_torn_down() {
         let mut instances = view["instances"].as_array().unwrap().iter();
         instances.all(|instance| instance["group"] == "v2")
     });
+
+    deploy.script = start_script(&deploy.registry, deploy.directory.path());
+    assert_says(
+        &deploy.expect(0, "v2"),
+        &["already baked", "nothing to tear down"],
+    );
 }
 
 #[test]
-fn script_takes_nothing_back_if_its_canary_is_refused() {
+fn stale_job_changes_nothing() {
     let releases = Releases::of(&["catalog"]);
     releases.expect(0, "switch catalog v2");
+    releases.expect(0, "switch catalog v3");
 
     let directory = tempfile::tempdir().unwrap();
     let mut script = start_script(&releases.registry, directory.path());
-    assert_eq!(script.wait().code(), Some(5));
-    assert_eq!(releases.weights("catalog"), only("v2"));
+    assert_eq!(script.wait().code(), Some(1));
+    assert_eq!(releases.weights("catalog"), only("v3"));
 }
 
 #[test]
-fn failing_release_is_taken_back() {
-    let output = Deploy::start("--fail 20%").expect(WORSE, "v1");
+fn failing_release_is_rolled_back() {
+    let output = Deploy::start("--fail 20%").expect(ROLLED_BACK, "v1");
     assert_says(&output, &["failures WORSE"]);
     assert!(!output.contains("v2 PASSED"), "{output}");
 }
 
 #[test]
-fn release_that_lost_a_field_is_taken_back() {
-    let output = Deploy::start("--no-title 100%").expect(WORSE, "v1");
+fn release_that_lost_a_field_is_rolled_back() {
+    let output = Deploy::start("--no-title 100%").expect(ROLLED_BACK, "v1");
     assert_says(&output, &["responses WORSE"]);
     assert!(!output.contains("v2 PASSED"), "{output}");
 }
 
 #[test]
-fn release_that_gets_slow_after_the_switch_is_taken_back() {
+fn release_that_gets_slow_after_the_switch_is_rolled_back() {
     let mut deploy = Deploy::start("");
     let switched = wait_at_most(DEPLOY_TIMEOUT, || {
         let output = deploy.output();
@@ -155,6 +161,9 @@ fn release_that_gets_slow_after_the_switch_is_taken_back() {
     assert!(switched.is_some(), "{}", deploy.output());
 
     deploy.new.send_line("--slow 1500");
-    let output = deploy.expect(WORSE, "v1");
-    assert_says(&output, &["v2 PASSED", "service WORSE"]);
+    let output = deploy.expect(ROLLED_BACK, "v1");
+    assert_says(
+        &output,
+        &["v2 PASSED", "STEPPED BACK to 90%", "ROLLED BACK"],
+    );
 }

@@ -155,7 +155,7 @@ fn state_from_wire(state: wire::GroupState) -> GroupState {
     match state {
         wire::GroupState::Active => GroupState::Active,
         wire::GroupState::Standby => GroupState::Standby,
-        wire::GroupState::RolledBack => GroupState::RolledBack,
+        wire::GroupState::RolledBack | wire::GroupState::TornDown => GroupState::RolledBack,
         wire::GroupState::Remote => GroupState::Remote,
         wire::GroupState::Retiring => GroupState::Retiring,
         // A group whose state only a newer registry knows gets no share.

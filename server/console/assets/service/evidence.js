@@ -27,9 +27,9 @@ export function rolloutCard(rollout, isServiceFaulty) {
         'Started ', ago(rollout.started_at), by && ` by ${by}`, rollout.reason && `: ${rollout.reason}`)),
     steps(rollout),
     // The buttons are above the texts that come and go, so that they stay in their place.
-    !isBake(rollout) && h('div.actions', {}, buttons(rollout)),
+    h('div.actions', {}, buttons(rollout)),
     comparison(rollout),
-    isLive(rollout) && !isBake(rollout) && rollout.step !== null && !hasWorseSignal(rollout) && evidence(rollout),
+    isLive(rollout) && rollout.step !== null && !hasWorseSignal(rollout) && evidence(rollout),
     rollout.message && h('p', {}, prose(rollout.message)),
     isLive(rollout) && analysis?.control_problem && notice('warn', `A rollback may do harm: ${analysis.control_problem}.`),
     isLive(rollout) && !can_roll_back &&

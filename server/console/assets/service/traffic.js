@@ -154,7 +154,7 @@ function actions({ service, groups, rollout, route }, { name, state, intended_ba
   const hasOnlyRules = weight === 0 && route?.rules.some((rule) => rule.group === name);
   return h('div.actions', {},
     (isNewest || hasOnlyRules) && actionButton({ ...rollBack(service, name), label: 'Roll back' }, 'small caution'),
-    (state === 'dark' || state === 'rolled_back') &&
+    ['dark', 'torn_down', 'rolled_back'].includes(state) &&
       actionButton(startRollout(service, name, state === 'rolled_back'), 'small'),
-    weight < WHOLE && state !== 'retiring' && actionButton(setShare(service, name, weight || FIRST_SHARE), 'small'));
+    weight < WHOLE && state !== 'retiring' && actionButton(setShare(service, name, weight || FIRST_SHARE, route?.weights ?? {}), 'small'));
 }

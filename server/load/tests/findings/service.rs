@@ -140,7 +140,7 @@ impl Service {
             group: group("v2"),
         };
         let plan = Plan {
-            keeps_weights: true,
+            is_bake: true,
             thresholds: vec![threshold.to_owned()],
             ..Plan::default()
         };

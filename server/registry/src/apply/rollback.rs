@@ -198,7 +198,10 @@ fn to_take_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> 
     let raised = last_raise.into_iter().flat_map(|last| last.change.raised());
     let can_be_marked = |name: &&GroupName| {
         let state = service.group_state(name);
-        matches!(state, Some(GroupState::Active | GroupState::Dark))
+        matches!(
+            state,
+            Some(GroupState::Active | GroupState::Dark | GroupState::TornDown)
+        )
     };
 
     group

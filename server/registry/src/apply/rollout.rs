@@ -31,6 +31,9 @@ impl Registry {
     /// # Errors
     /// The reason for which the move would be refused. Usually a group is too small.
     pub fn check_next_step(&self, rollout: &Rollout) -> Result<(), Finding> {
+        if rollout.is_at_starting_share() {
+            return Ok(());
+        }
         self.check_step(rollout, rollout.next_step())
     }
 
@@ -77,10 +80,12 @@ impl Registry {
     /// # Errors
     /// There is no step to go back to, or a control has too little ready capacity for that step.
     pub fn check_step_back(&self, rollout: &Rollout) -> Result<u32, Rejection> {
-        let is_allowed =
-            rollout.is_live() || (rollout.can_step_back && self.keeps_controls(rollout));
-        if !is_allowed {
+        if !rollout.is_judged() {
             return Err(RolloutRefusal::Changed.into());
+        }
+
+        if rollout.has_all_traffic() && !self.keeps_controls(rollout) {
+            return Err(RolloutRefusal::ControlUnavailable.into());
         }
 
         let step = rollout.step_back_target().ok_or(RolloutRefusal::Changed)?;
@@ -101,7 +106,7 @@ impl Registry {
                     .group(name)
                     .is_some_and(|group| group.instances > 0 && !group.retiring)
             };
-            let newest = self.rollouts.without_bakes(&canary.service).next();
+            let newest = self.rollouts.of_service(&canary.service).next();
             canary.controls.iter().all(runs)
                 && route.policy.fallback != FallbackPolicy::None
                 && newest.is_some_and(|newest| newest.id == rollout.id)
@@ -141,7 +146,7 @@ impl Registry {
             _ => None,
         };
 
-        if share == WHOLE {
+        if step as usize >= rollout.plan.steps.len() {
             rollout.has_shipped = true;
             rollout.awaits_teardown = rollout.plan.teardown_after_seconds.is_some();
             rollout.enter(State::Done, Finding::default(), change);
@@ -256,7 +261,11 @@ impl Registry {
             }
             _ => {
                 let share = Share::BasisPoints(BasisPoints::new(share)?);
-                Target::Canary { group, share }
+                Target::Canary {
+                    group,
+                    share,
+                    replace: false,
+                }
             }
         };
 
@@ -276,7 +285,14 @@ impl Registry {
             retry: true,
             ..change.clone()
         };
-        shift::plan(service, current, &asked, &change)
+        let mut planned = shift::plan(service, current, &asked, &change)?;
+
+        // A step back from 100% is a partial rollback. Recorded as a shift, it would look like a
+        // deploy of the controls, and a later `trimtab rollback` would try to undo that instead.
+        if let (Target::Weights(_), Some(new)) = (&asked.target, &mut planned.new) {
+            new.kind = ChangeKind::Rollback;
+        }
+        Ok(planned)
     }
 
     /// Plans the rollback of one canary.

@@ -62,7 +62,11 @@ impl Registry {
                 None
             };
             let service = without_teardown.as_ref().unwrap_or(service);
-            plans.push(shift::plan(service, current, service_shift, change)?);
+            let plan = self.plan_requested_shift(service, current, service_shift, change)?;
+            if let Some(new) = &plan.new {
+                self.check_bake_passed(service, new, change)?;
+            }
+            plans.push(plan);
             restored.extend(without_teardown);
         }
 
@@ -197,9 +201,8 @@ impl Registry {
             // A new route ends the reports after a restore. But a rollback that only marks groups
             // does not decide between a restored route and a reported one, so it keeps the known
             // route.
-            let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
-            let only_marks =
-                !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
+            let is_bake = |route: &Arc<Route>| route.weights == new.route.weights;
+            let only_marks = !plan.rolled_back.is_empty() && service.route().is_some_and(is_bake);
             let known_route = service.known_route.take();
             let route_change = service.set_route(at.revision(), new, change);
             service.known_route = if only_marks { known_route } else { None };

@@ -37,8 +37,23 @@ pub(crate) fn plan(
 ) -> Result<Planned, Rejection> {
     check_groups(service, &asked.target, change.retry)?;
 
+    let (weights, kind) = resolve(service, current, &asked.target, &service.tally())?;
+    let lost = lost_by_rounding(current, &weights, &asked.target);
+
+    let mut planned = plan_weights(service, current, asked, change, (weights, kind))?;
+    planned.warnings.extend(lost.into_iter().map(Notice::from));
+    Ok(planned)
+}
+
+/// Plans a shift whose target has been resolved to weights.
+pub(super) fn plan_weights(
+    service: &Service,
+    current: &Route,
+    asked: &ServiceShift,
+    change: &Change,
+    (weights, kind): (Weights, ChangeKind),
+) -> Result<Planned, Rejection> {
     let tallies = service.tally();
-    let (weights, kind) = resolve(service, current, &asked.target, &tallies)?;
     let route = Route {
         policy: asked.policy.unwrap_or(current.policy),
         rules: asked.rules.as_ref().unwrap_or(&current.rules).clone(),
@@ -49,7 +64,7 @@ pub(crate) fn plan(
         kind => kind,
     };
 
-    let mut warnings = lost_by_rounding(current, &route, &asked.target);
+    let mut warnings = Vec::new();
     for rule in route.rules.except(&current.rules) {
         warnings.extend(check_rule(service, rule, &tallies, change)?);
         warnings.extend(suspends_rollback(service, &rule.group));
@@ -162,7 +177,7 @@ fn suspends_rollback(service: &Service, group: &GroupName) -> Option<String> {
 }
 
 /// The new weights for a target, and the kind of the change.
-fn resolve(
+pub(super) fn resolve(
     service: &Service,
     current: &Route,
     target: &Target,
@@ -172,7 +187,7 @@ fn resolve(
         Target::Weights(weights) => Ok((weights.clone(), ChangeKind::Shift)),
         Target::SwitchTo(group) => Ok((Weights::whole(group.clone()), ChangeKind::Switch)),
         Target::Keep => Ok((current.weights.clone(), ChangeKind::Policy)),
-        Target::Canary { group, share } => {
+        Target::Canary { group, share, .. } => {
             let nothing_to_share_with = |ready_matters| Rejection::NothingToShareWith {
                 service: service.name().clone(),
                 group: group.clone(),
@@ -209,18 +224,18 @@ fn even_for(
 
 /// Warns of groups that lose their weight because a canary leaves them a share
 /// that rounds to 0.
-fn lost_by_rounding(current: &Route, new: &Route, target: &Target) -> Vec<String> {
+fn lost_by_rounding(current: &Route, new: &Weights, target: &Target) -> Vec<String> {
     let Target::Canary { group, .. } = target else {
         return Vec::new();
     };
-    if new.weights.only() == Some(group) {
+    if new.only() == Some(group) {
         return Vec::new();
     }
 
     current
         .weights
         .iter()
-        .filter(|(name, _)| new.weights.get(name) == 0)
+        .filter(|(name, _)| new.get(name) == 0)
         .map(|(name, weight)| {
             let had = percent(weight);
             format!("group {name} had {had}% and gets 0%: its part of the rest rounds to 0")

@@ -1,13 +1,16 @@
 //! Tears down a group: its rules end, its instances must stop, and the group is removed with the
 //! last one. The registry cannot stop synced instances, so they drain until they are gone.
 
+mod selection;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use self::selection::{Selection, check_named_group, select};
+use crate::apply::expire_leases::announce_once;
 use crate::apply::routing::expect;
-use crate::apply::shift::unknown_group;
 use crate::model::answered_request::{AnsweredRequest, Asked};
-use crate::model::command::Teardown;
+use crate::model::command::{Change, Teardown};
 use crate::model::event::Event;
 use crate::model::history::ChangeKind;
 use crate::model::instance::LeaseKey;
@@ -26,24 +29,33 @@ const WORKLOADS_NAMED_MAX: usize = 5;
 
 impl Registry {
     pub(crate) fn teardown(&mut self, at: Position, asked: &Teardown) -> Result<Done, Rejection> {
-        let request = [(&asked.service, Asked::Teardown(asked.group.clone()))];
+        let content = if asked.predecessors {
+            Asked::TeardownPredecessors(asked.group.clone())
+        } else {
+            Asked::Teardown(asked.group.clone())
+        };
+        let request = [(&asked.service, content)];
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
             let service = registry
                 .service(&asked.service)
                 .ok_or_else(|| Missing::Service(asked.service.clone()))?;
-            let is_retiring = service
-                .group(&asked.group)
-                .is_some_and(|group| group.retiring);
+            let Selection {
+                groups,
+                mut warnings,
+            } = select(service, asked);
+            warnings.extend(service.replaced_since(earlier));
 
             let mut instances = 0;
-            let mut warnings: Vec<Notice> = service.replaced_since(earlier).into_iter().collect();
-            if is_retiring {
-                instances = leased_count(service, &asked.group);
-                warnings.extend(left_to_sources(service, &asked.group).map(Notice::from));
+            for name in &groups {
+                if service.group(name).is_some_and(|group| group.retiring) {
+                    instances += leased_count(service, name);
+                    warnings.extend(left_to_sources(service, name).map(Notice::from));
+                }
             }
 
             Ok(Outcome::TornDown {
                 revision: earlier.revision,
+                groups,
                 instances,
                 warnings,
             })
@@ -58,67 +70,93 @@ impl Registry {
         let service = self
             .service(&asked.service)
             .ok_or_else(|| Missing::Service(asked.service.clone()))?;
-        let group = service
-            .group(&asked.group)
-            .ok_or_else(|| unknown_group(service, &asked.group))?;
-        if asked.group.is_remote() {
-            return Err(Rejection::GroupRemote(asked.group.clone()));
-        }
+        check_named_group(service, asked)?;
 
-        let instances = leased_count(service, &asked.group);
-        let warnings = service
-            .route()
-            .into_iter()
-            .flat_map(|route| route.rules.iter())
-            .filter(|rule| rule.group == asked.group)
-            .map(|rule| format!("this removes the rule `{rule}`"))
-            .chain(left_to_sources(service, &asked.group));
-        let torn_down = |revision| Outcome::TornDown {
-            revision,
-            instances,
-            warnings: warnings.map(Notice::from).collect(),
+        let Selection {
+            groups,
+            mut warnings,
+        } = select(service, asked);
+        for name in &groups {
+            let rules = service
+                .route()
+                .into_iter()
+                .flat_map(|route| route.rules.iter());
+            for rule in rules.filter(|rule| rule.group == *name) {
+                warnings.push(format!("this removes the rule `{rule}`").into());
+            }
+            warnings.extend(left_to_sources(service, name).map(Notice::from));
+        }
+        let instances = groups.iter().map(|name| leased_count(service, name)).sum();
+
+        // If the same teardown is already under way, there is nothing to check or to change.
+        let mut selected = groups.iter().filter_map(|name| service.group(name));
+        let is_under_way = selected.all(|group| {
+            group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms
+        });
+        let (revision, events) = if is_under_way {
+            (service.revision(), Vec::new())
+        } else {
+            self.check_teardown(service, asked, &groups)?;
+            (at.revision(), self.retire_all(at, asked, &groups))
         };
 
-        // The same teardown is under way already, so there is nothing to check or to change.
-        if group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms {
-            return Ok(Done::without_events(torn_down(service.revision())));
-        }
+        let outcome = Outcome::TornDown {
+            revision,
+            groups,
+            instances,
+            warnings,
+        };
+        Ok(Done { outcome, events })
+    }
 
+    fn check_teardown(
+        &self,
+        service: &Service,
+        asked: &Teardown,
+        groups: &[GroupName],
+    ) -> Result<(), Rejection> {
         expect(service, asked.expected)?;
-        self.check_teardown_in_rollout(asked)?;
-        check_weight(service, asked)?;
-        if !asked.change.force {
-            let what = format!("group {}", asked.group);
-            service.check_ready_without(&what, |instance| *instance.group() == asked.group)?;
+        for name in groups {
+            self.check_teardown_in_rollout(service, name)?;
+            check_weight(service, name, asked.change.force)?;
+            if !asked.change.force {
+                let what = format!("group {name}");
+                service.check_ready_without(&what, |instance| groups.contains(instance.group()))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn retire_all(&mut self, at: Position, asked: &Teardown, groups: &[GroupName]) -> Vec<Event> {
+        // A route changes at most once per revision, so all of the rules are removed together.
+        if let Some(service) = self.service_mut(&asked.service)
+            && groups.iter().all(|name| service.weight(name) == 0)
+        {
+            remove_rules(service, at, groups, &asked.change);
         }
 
-        Ok(Done {
-            outcome: torn_down(at.revision()),
-            events: self.retire(at, asked),
-        })
+        let events = groups.iter().flat_map(|name| self.retire(at, asked, name));
+        announce_once(events.collect())
     }
 
     /// Marks the group as retiring, and tells its instances to leave. If the group still has
     /// weight, the service ends.
-    fn retire(&mut self, at: Position, asked: &Teardown) -> Vec<Event> {
+    fn retire(&mut self, at: Position, asked: &Teardown, name: &GroupName) -> Vec<Event> {
         let Some(service) = self.service_mut(&asked.service) else {
             return Vec::new();
         };
 
         let mut events = Vec::with_capacity(2);
-        let ends_service = service.weight(&asked.group) > 0;
-        if !ends_service {
-            remove_rules(service, at, asked);
-        }
+        let ends_service = service.weight(name) > 0;
 
         // These instances start to leave now. They are collected before the group is marked,
         // because afterwards all its instances count as leaving.
         let newly_leaving: Vec<LeaseKey> = service
             .instances()
-            .filter(|instance| *instance.group() == asked.group && !service.is_leaving(instance))
+            .filter(|instance| instance.group() == name && !service.is_leaving(instance))
             .map(|instance| instance.lease_key(&service.name))
             .collect();
-        if let Some(group) = service.groups.get_mut(&asked.group) {
+        if let Some(group) = service.groups.get_mut(name) {
             group.retiring = true;
             group.end_streams_after_ms = asked.end_streams_after_ms;
             for key in newly_leaving {
@@ -132,10 +170,10 @@ impl Registry {
             }
         }
 
-        events.extend(service.drain_synced(&asked.group));
-        service.remove_group_if_unused(&asked.group);
+        events.extend(service.drain_synced(name));
+        service.remove_group_if_unused(name);
 
-        let group = asked.group.to_string();
+        let group = name.to_string();
         service.note(at.revision(), ChangeKind::Teardown, group, &asked.change);
 
         if ends_service {
@@ -238,15 +276,16 @@ fn left_to_sources(service: &Service, group: &GroupName) -> Option<String> {
     ))
 }
 
-/// Removes the rules of the group. That is a change of the route, if it has any.
-fn remove_rules(service: &mut Service, at: Position, asked: &Teardown) {
+/// Removes the rules of the groups. That is a route change, if they have any.
+fn remove_rules(service: &mut Service, at: Position, groups: &[GroupName], change: &Change) {
     let route = service.route();
-    let Some(route) = route.filter(|route| route.rules.names(&asked.group)) else {
+    let Some(route) = route.filter(|route| groups.iter().any(|name| route.rules.names(name)))
+    else {
         return;
     };
 
     let new = NewRoute {
-        route: Arc::new(route.keep_rules(|name| *name != asked.group)),
+        route: Arc::new(route.keep_rules(|name| !groups.contains(name))),
         kind: ChangeKind::Rules,
         restored: None,
     };
@@ -254,23 +293,23 @@ fn remove_rules(service: &mut Service, at: Position, asked: &Teardown) {
     // `set_route` clears the known route, which would end the reports after a restore. A teardown
     // does not decide between a restored route and a reported one, so the known route is put back.
     let known_route = service.known_route.take();
-    service.set_route(at.revision(), new, &asked.change);
+    service.set_route(at.revision(), new, change);
     service.known_route = known_route;
 }
 
 /// Refuses the teardown of a group with weight. `force` allows it for the last
 /// group, which ends the service.
-fn check_weight(service: &Service, asked: &Teardown) -> Result<(), Rejection> {
-    let weight = service.weight(&asked.group);
-    let mut others = service.groups().filter(|group| group.name != asked.group);
+fn check_weight(service: &Service, name: &GroupName, force: bool) -> Result<(), Rejection> {
+    let weight = service.weight(name);
+    let mut others = service.groups().filter(|group| group.name != *name);
     let only = others.all(|group| group.retiring);
-    if weight == 0 || (only && asked.change.force) {
+    if weight == 0 || (only && force) {
         return Ok(());
     }
 
     Err(Rejection::GroupHasWeight {
-        service: asked.service.clone(),
-        group: asked.group.clone(),
+        service: service.name().clone(),
+        group: name.clone(),
         weight,
         only,
     })

@@ -177,6 +177,7 @@ message!(Teardown {
     3 end_streams_after_ms: u64 = [uint64],
     4 expected: Option<u64> = [uint64, optional],
     5 change: Option<Wire<Change>> = [message, optional],
+    6 predecessors: bool = [bool],
 });
 
 message!(Forget {
@@ -212,6 +213,8 @@ pub(crate) struct TargetFields {
     canary_share: u32,
     #[prost(bool, tag = 5)]
     keep: bool,
+    #[prost(bool, tag = 6)]
+    replace_canary: bool,
 }
 
 impl Message for Target {
@@ -224,7 +227,12 @@ impl Field<TargetFields> for Target {
         match self {
             Self::Weights(weights) => wire.weights = weights.to_wire(),
             Self::SwitchTo(group) => wire.switch_to = Some(group.to_wire()),
-            Self::Canary { group, share } => {
+            Self::Canary {
+                group,
+                share,
+                replace,
+            } => {
+                wire.replace_canary = *replace;
                 wire.canary = Some(group.to_wire());
                 if let Share::BasisPoints(share) = share {
                     wire.canary_share = share.to_wire();
@@ -248,7 +256,11 @@ impl Field<TargetFields> for Target {
                 share => Share::BasisPoints(BasisPoints::new(share)?),
             };
             let group = Field::from_wire(group)?;
-            return Ok(Self::Canary { group, share });
+            return Ok(Self::Canary {
+                group,
+                share,
+                replace: wire.replace_canary,
+            });
         }
         if wire.keep {
             Ok(Self::Keep)

@@ -65,9 +65,6 @@ enumeration!(Move {
     9 Return,
     10 Warn,
     11 TryRollBack,
-    12 Pass,
-    13 Fail,
-    14 GiveUp,
 });
 
 message!(Rollout {
@@ -114,6 +111,7 @@ enumeration!(NotificationKind {
     6 Paused,
     7 TakenOver,
     8 CanaryWorse,
+    9 Passed,
 });
 
 message!(ConfirmNotification {
@@ -157,7 +155,7 @@ message!(Plan {
     13 counters: Vec<String> = [string, repeated],
     14 allow_bypass: bool = [bool],
     15 queries: Vec<String> = [string, repeated],
-    16 keeps_weights: bool = [bool],
+    16 is_bake: bool = [bool],
 });
 
 enumeration!(IfHeld {
@@ -179,8 +177,7 @@ enumeration!(State {
     5 RolledBack,
     6 TakenOver,
     7 Passed,
-    8 Failed,
-    9 Inconclusive,
+    8 NotAnalyzed,
 });
 
 message!(Finding {

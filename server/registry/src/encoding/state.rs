@@ -95,6 +95,7 @@ message!(StoredService {
     17 is_confirmed: bool = [bool],
     18 removed_rollbacks: BTreeMap<String, Wire<RouteChange>> = [btree_map = "string, message"],
     19 canary: Option<String> = [string, optional],
+    20 torn_down: Vec<String> = [string, repeated],
 });
 
 message!(SharedAttributes {
@@ -146,6 +147,8 @@ message!(Group {
     12 rolled_back_by: Option<Wire<RouteChange>> = [message, optional],
     13 release_number: u64 = [uint64],
     14 suspended_rollback: Option<Wire<RouteChange>> = [message, optional],
+    15 capacity_before_raise: u64 = [uint64],
+    16 idle_since: u64 = [uint64],
 });
 
 message!(Route {
@@ -270,6 +273,7 @@ enumeration!(Verb {
     24 DenySource,
     25 RestoreIdentity,
     26 ClusterStatus,
+    27 Bake,
 });
 
 enumeration!(RefusalKind {
@@ -417,6 +421,8 @@ pub(crate) struct AskedFields {
     steer_rollout: Option<u32>,
     #[prost(message, optional, tag = 9)]
     rules: Option<Wire<Rules>>,
+    #[prost(string, optional, tag = 10)]
+    teardown_predecessors: Option<String>,
 }
 
 impl Message for Asked {
@@ -434,6 +440,7 @@ impl Field<AskedFields> for Asked {
             }
             Self::Rollback(undo) => wire.undo = undo.to_wire(),
             Self::Teardown(group) => wire.teardown = Some(group.to_wire()),
+            Self::TeardownPredecessors(group) => wire.teardown_predecessors = Some(group.to_wire()),
             Self::StartRollout(group) => wire.start_rollout = Some(group.to_wire()),
             Self::SteerRollout(action) => wire.steer_rollout = Some(action.to_wire()),
             Self::Adjust(instance, adjustment) => {
@@ -455,6 +462,9 @@ impl Field<AskedFields> for Asked {
         }
         if let Some(group) = wire.teardown {
             return Ok(Self::Teardown(Field::from_wire(group)?));
+        }
+        if let Some(group) = wire.teardown_predecessors {
+            return Ok(Self::TeardownPredecessors(Field::from_wire(group)?));
         }
         if let Some(group) = wire.start_rollout {
             return Ok(Self::StartRollout(Field::from_wire(group)?));

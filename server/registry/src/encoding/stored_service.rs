@@ -29,6 +29,7 @@ pub(crate) struct StoredService {
     pub(crate) baseline: Option<u64>,
     pub(crate) groups: Vec<Group>,
     pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
+    pub(crate) torn_down: VecDeque<GroupName>,
     /// The distinct attributes of all instances. Each instance refers to them
     /// by their index in this list.
     pub(crate) attributes: Vec<Arc<SharedAttributes>>,
@@ -87,6 +88,7 @@ impl From<&Service> for StoredService {
             baseline: service.baseline,
             groups: service.groups.values().cloned().collect(),
             removed_rollbacks: service.removed_rollbacks.clone(),
+            torn_down: service.torn_down.clone(),
             history: service.history.clone(),
             last_raise: service.last_raise.clone(),
             other_changes: service.other_changes.clone(),
@@ -176,6 +178,7 @@ impl TryFrom<StoredService> for Service {
         service.is_confirmed = stored.is_confirmed;
         service.baseline = stored.baseline;
         service.removed_rollbacks = stored.removed_rollbacks;
+        service.torn_down = stored.torn_down;
         service.history = stored.history;
         service.last_raise = stored.last_raise;
         service.other_changes = stored.other_changes;
@@ -231,6 +234,7 @@ fn check_limits(service: &Service) -> Result<(), String> {
             service.removed_rollbacks.len(),
             GROUPS_MAX,
         ),
+        ("torn-down groups", service.torn_down.len(), GROUPS_MAX),
         ("instances", service.instances.len(), INSTANCES_MAX),
         ("changes", service.history.len(), HISTORY_MAX),
         ("other changes", service.other_changes.len(), HISTORY_MAX),

@@ -186,5 +186,5 @@ impl Service {
 }
 
 fn is_even(target: &Target, group: &GroupName) -> bool {
-    matches!(target, Target::Canary { group: canary, share: Share::Even } if canary == group)
+    matches!(target, Target::Canary { group: canary, share: Share::Even, .. } if canary == group)
 }

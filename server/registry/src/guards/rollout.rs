@@ -1,10 +1,10 @@
 //! What a live rollout forbids, and the capacity that its steps need.
 
 use crate::guards::capacity::CapacityGuard;
-use crate::model::command::{ServiceShift, Target, Teardown};
+use crate::model::command::{ServiceShift, Target};
 use crate::model::instance::{Capacity, Status};
 use crate::model::name::{GroupName, ServiceName};
-use crate::model::rejection::{Needed, RolloutRefusal, percent};
+use crate::model::rejection::{DeployRefusal, Needed, Rejection, RolloutRefusal, percent};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, SAFE_SHARE_MAX};
 use crate::model::route::{Route, WHOLE};
 use crate::model::service::Service;
@@ -17,12 +17,17 @@ impl Registry {
     }
 
     /// Refuses other changes of weights during a rollout. A switch away from the canary is a
-    /// repair, so it passes.
+    /// repair, so it passes. A bake has its own rule: see [`Self::check_bake_passed`].
     pub(crate) fn check_shift_in_rollout(
         &self,
         asked: &ServiceShift,
     ) -> Result<(), RolloutRefusal> {
-        match (self.live_canary(&asked.service), &asked.target) {
+        let rollout = self
+            .rollouts
+            .live(&asked.service)
+            .filter(|live| !live.is_bake());
+        let canary = rollout.and_then(|rollout| rollout.canary(&asked.service));
+        match (canary, &asked.target) {
             (None, _) | (_, Target::Keep) => Ok(()),
             (Some(canary), Target::SwitchTo(group)) if *group != canary.group => Ok(()),
             (Some(canary), _) => Err(refusal_during_rollout(canary)),
@@ -48,15 +53,28 @@ impl Registry {
     }
 
     /// Refuses the teardown of a group that has calls in a rollout, or may get them back.
-    pub(crate) fn check_teardown_in_rollout(&self, asked: &Teardown) -> Result<(), RolloutRefusal> {
-        let service = self.service(&asked.service);
-        let has_weight = service.is_some_and(|service| service.weight(&asked.group) > 0);
-        match self.live_canary(&asked.service) {
-            Some(canary) if has_weight || canary.controls.contains(&asked.group) => {
-                Err(refusal_during_rollout(canary))
-            }
-            _ => Ok(()),
+    pub(crate) fn check_teardown_in_rollout(
+        &self,
+        service: &Service,
+        group: &GroupName,
+    ) -> Result<(), Rejection> {
+        let name = service.name();
+        let Some((rollout, canary)) = self.rollouts.live(name).zip(self.live_canary(name)) else {
+            return Ok(());
+        };
+        if service.weight(group) == 0 && !canary.controls.contains(group) {
+            return Ok(());
         }
+
+        if rollout.is_bake() {
+            let refusal = DeployRefusal::Baking {
+                service: name.clone(),
+                canary: canary.group.clone(),
+                state: rollout.state,
+            };
+            return Err(refusal.into());
+        }
+        Err(refusal_during_rollout(canary).into())
     }
 
     /// Checks that all groups have enough ready capacity for a step of a rollout. The error names
@@ -74,7 +92,9 @@ impl Registry {
             if !is_return && Some(step) > rollout.step {
                 service.check_control_runs(canary)?;
             }
-            service.check_canary(canary, share, step == rollout.plan.bake_step())?;
+            // A bake only returns to a share that the operator chose for the instances it has.
+            let needs_equal_load = step == rollout.plan.bake_step() && !rollout.is_bake();
+            service.check_canary(canary, share, needs_equal_load)?;
             if share > SAFE_SHARE_MAX && !is_return {
                 service.check_control(canary)?;
             }
@@ -84,6 +104,19 @@ impl Registry {
 }
 
 impl Service {
+    /// Rejects analyzing a release that shares traffic with a newer one. A step back would send its
+    /// traffic to a release that was never analyzed.
+    pub(crate) fn check_no_newer_control(&self, group: &GroupName) -> Result<(), RolloutRefusal> {
+        match self.newer_active_release(group) {
+            Some(newer) if self.weight(group) > 0 => Err(RolloutRefusal::NewerControl {
+                service: self.name().clone(),
+                group: group.clone(),
+                newer: newer.clone(),
+            }),
+            _ => Ok(()),
+        }
+    }
+
     /// Checks that the controls can take all calls back: they have three quarters of the ready
     /// capacity that they had before the rollout.
     ///
@@ -153,14 +186,19 @@ impl Service {
     }
 
     /// The ready capacity of some groups.
-    pub(crate) fn capacity_of(&self, groups: &[GroupName]) -> u64 {
+    pub fn capacity_of(&self, groups: &[GroupName]) -> u64 {
         let tallies = self.tally();
         let tallies = groups.iter().filter_map(|group| tallies.get(group));
         tallies.map(|tally| tally.ready_capacity).sum()
     }
 
     /// Checks that a canary has enough ready capacity for `share`, in parts per 10,000.
-    fn check_canary(&self, canary: &Canary, share: u32, is_bake: bool) -> Result<(), Finding> {
+    fn check_canary(
+        &self,
+        canary: &Canary,
+        share: u32,
+        needs_equal_load: bool,
+    ) -> Result<(), Finding> {
         let too_small = |message: String, needed| {
             let cure = self.cure(std::slice::from_ref(&canary.group), needed);
             Err(Finding::new(
@@ -176,7 +214,7 @@ impl Service {
         let rest = u64::from(WHOLE.saturating_sub(share)).max(1);
         let needed = (control * u64::from(share) * 9).div_ceil(rest * 10);
         let ready = self.capacity_of(std::slice::from_ref(&canary.group));
-        if is_bake && ready < needed {
+        if needs_equal_load && ready < needed {
             let message = format!(
                 "group {} of service {} has ready capacity {ready}, and needs {needed} for the bake \
                  at {}%: its instances must have about the same load as those of {}",

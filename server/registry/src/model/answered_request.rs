@@ -20,6 +20,7 @@ pub(crate) enum Asked {
     Shift(Target, Option<RoutePolicy>, Option<Rules>),
     Rollback(Undo),
     Teardown(GroupName),
+    TeardownPredecessors(GroupName),
     Adjust(InstanceId, Adjustment),
     StartRollout(GroupName),
     SteerRollout(Action),
@@ -49,6 +50,7 @@ impl Asked {
             Self::Shift(..)
             | Self::Rollback(_)
             | Self::Teardown(_)
+            | Self::TeardownPredecessors(_)
             | Self::StartRollout(_)
             | Self::SteerRollout(_) => None,
         }
@@ -96,7 +98,7 @@ impl fmt::Display for Asked {
         match self {
             Self::Shift(Target::Weights(weights), ..) => write!(f, "weights {}", shares(weights)),
             Self::Shift(Target::SwitchTo(group), ..) => write!(f, "a switch to {group}"),
-            Self::Shift(Target::Canary { group, share }, ..) => match share {
+            Self::Shift(Target::Canary { group, share, .. }, ..) => match share {
                 Share::Even => write!(f, "a canary of {group}"),
                 Share::BasisPoints(share) => {
                     write!(f, "a canary of {group} at {}%", percent(share.get()))
@@ -109,6 +111,9 @@ impl fmt::Display for Asked {
             Self::Rollback(Undo::LastChange) => f.write_str("a rollback of the last change"),
             Self::Rollback(Undo::Since(revision)) => write!(f, "a rollback to revision {revision}"),
             Self::Teardown(group) => write!(f, "a teardown of {group}"),
+            Self::TeardownPredecessors(group) => {
+                write!(f, "a teardown of the releases replaced by {group}")
+            }
             Self::StartRollout(group) => write!(f, "a rollout of {group}"),
             Self::SteerRollout(action) => write!(f, "`rollout {action}`"),
             Self::Adjust(id, Adjustment::Drain(_) | Adjustment::DrainProcess(_)) => {

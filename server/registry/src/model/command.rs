@@ -300,13 +300,15 @@ pub enum Target {
     Weights(Weights),
     /// All traffic goes to one group.
     SwitchTo(GroupName),
-    /// One group gets a share. The other groups share the rest in their current
+    /// One group gets at least a share. The other groups share the rest in their current
     /// proportion.
     Canary {
         /// The group.
         group: GroupName,
         /// The share that the group gets.
         share: Share,
+        /// Whether to roll back another canary, instead of rejecting the request.
+        replace: bool,
     },
     /// The weights stay. Only the policy or the rules change.
     Keep,
@@ -366,6 +368,8 @@ pub struct Teardown {
     pub service: ServiceName,
     /// The group.
     pub group: GroupName,
+    /// Whether to tear down the releases that `group` replaced, instead of `group` itself.
+    pub predecessors: bool,
     /// How long the instances may stay to finish calls in flight, in
     /// milliseconds.
     pub end_streams_after_ms: u64,

@@ -43,7 +43,7 @@ impl Level {
             GroupState::Dark => Self::Dark,
             GroupState::Retiring => Self::Retiring,
             GroupState::Remote => Self::Remote,
-            GroupState::RolledBack => Self::Nothing,
+            GroupState::RolledBack | GroupState::TornDown => Self::Nothing,
         }
     }
 }

@@ -20,8 +20,7 @@ pub struct Group {
     /// Whether the group has or had weight.
     pub had_weight: bool,
     /// The position of the group in the order in which the groups first got weight. A release with
-    /// a higher number is *newer*. A rollout of the group, and a retry, count as a first weight
-    /// too.
+    /// a higher number is *newer*. A canary, a rollout or a retry makes a group the newest again.
     pub release_number: u64,
     /// Whether the group lost its traffic to a rollback, or to another change
     /// that undid the last raise. Such a group counts as new when it gets
@@ -31,6 +30,10 @@ pub struct Group {
     pub(crate) was_replaced: bool,
     /// The canary, shift or switch that last raised the weight of the group from 0.
     pub(crate) raise: Option<Arc<RouteChange>>,
+    /// The ready capacity that served all traffic just before `raise`.
+    pub(crate) capacity_before_raise: u64,
+    /// The revision at which the group last lost all of its weight. 0 if it never has.
+    pub(crate) idle_since: Revision,
     /// Whether the proportions of the other groups were changed since `raise`.
     pub(crate) were_others_changed: bool,
     /// The rollback that took the group back. `None` again when the group gets weight or a rule.
@@ -61,6 +64,8 @@ impl Group {
             was_undone: false,
             was_replaced: false,
             raise: None,
+            capacity_before_raise: 0,
+            idle_since: Revision::default(),
             were_others_changed: false,
             rolled_back_by: None,
             suspended_rollback: None,

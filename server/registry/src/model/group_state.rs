@@ -19,6 +19,9 @@ pub enum GroupState {
     /// Has the instances of another region, from a link. It never has weight, and gets calls only
     /// when no other group can take them.
     Remote,
+    /// Registered under the name of a group that was torn down. It may be the old release, revived
+    /// by its supervisor, so unlike a dark group it receives no fallback traffic.
+    TornDown,
 }
 
 impl fmt::Display for GroupState {
@@ -30,6 +33,7 @@ impl fmt::Display for GroupState {
             GroupState::RolledBack => "ROLLED_BACK",
             GroupState::Retiring => "RETIRING",
             GroupState::Remote => "REMOTE",
+            GroupState::TornDown => "TORN_DOWN",
         })
     }
 }

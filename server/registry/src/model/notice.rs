@@ -40,6 +40,8 @@ pub enum Verb {
     History,
     /// Give the target group a share of the calls.
     Canary,
+    /// Bake the target group, or join its running bake.
+    Bake,
     /// Set the weights of the service.
     Shift,
     /// Give the target group all calls.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
 use crate::model::instance::{Instance, LeaseKey};
-use crate::model::name::{InstanceId, ServiceName};
+use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::notice::Notice;
 use crate::model::rejection::Rejection;
 use crate::model::revision::Revision;
@@ -55,6 +55,8 @@ pub enum Outcome {
     TornDown {
         /// The service's revision.
         revision: Revision,
+        /// The groups that are being torn down.
+        groups: Vec<GroupName>,
         /// The number of instances that must stop.
         instances: u32,
         /// Warnings for the operator.

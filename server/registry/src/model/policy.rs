@@ -55,7 +55,7 @@ impl FallbackPolicy {
             GroupState::Active => true,
             GroupState::Standby | GroupState::Retiring | GroupState::Remote => self != Self::None,
             GroupState::Dark => self == Self::Dark,
-            GroupState::RolledBack => false,
+            GroupState::RolledBack | GroupState::TornDown => false,
         }
     }
 }

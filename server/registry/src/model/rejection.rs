@@ -1,6 +1,7 @@
 //! Rejections: why a command changed nothing, and what the user can do about
 //! it.
 
+mod deploy;
 mod next_steps;
 mod rollout;
 mod too_few_ready;
@@ -17,6 +18,7 @@ use crate::model::text::Identity;
 use crate::plural::counted;
 
 pub use crate::model::validation_error::Invalid;
+pub use deploy::DeployRefusal;
 pub use rollout::RolloutRefusal;
 pub use too_few_ready::{Needed, TooFewReady};
 
@@ -34,6 +36,10 @@ pub enum Rejection {
     /// A rollout forbids the command, or a command about a rollout is not possible.
     #[error(transparent)]
     Rollout(#[from] RolloutRefusal),
+
+    /// A step of a deploy is out of order, or conflicts with another deploy.
+    #[error(transparent)]
+    Deploy(#[from] DeployRefusal),
 
     /// The route has another revision than the request expects.
     #[error(
@@ -356,11 +362,15 @@ impl Rejection {
                 why: NoWayBack::NoneReady { .. } | NoWayBack::NewerRelease { .. },
                 ..
             }
+            | Self::Deploy(DeployRefusal::BakeNotPassed { .. })
             | Self::Rollout(RolloutRefusal::RaisesCanary { .. } | RolloutRefusal::NotReady(_)) => {
                 vec!["force"]
             }
-            Self::RolledBack { .. } => vec!["retry"],
-            Self::Rollout(RolloutRefusal::Other { .. }) => vec!["replace"],
+            Self::RolledBack { .. } | Self::Deploy(DeployRefusal::AlreadyReplaced { .. }) => {
+                vec!["retry"]
+            }
+            Self::Rollout(RolloutRefusal::Other { .. })
+            | Self::Deploy(DeployRefusal::OtherCanary { .. }) => vec!["replace"],
             Self::Repeated(refusal) => refusal.overrides.iter().map(String::as_str).collect(),
             _ => Vec::new(),
         }
@@ -398,6 +408,7 @@ impl Rejection {
             | Self::OwnIdentity(_)
             | Self::Revoked(_)
             | Self::ClusterVersion { .. }
+            | Self::Deploy(_)
             | Self::RequestIdReused { .. } => RefusalKind::Refused,
             Self::Rollout(refusal) => refusal.kind(),
             Self::Repeated(refusal) => refusal.kind,

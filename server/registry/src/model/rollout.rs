@@ -1,7 +1,7 @@
 //! A rollout: it moves the calls of services to new groups in steps.
 //!
-//! `trimtab bake` starts a rollout of one step that never moves, and ends with a verdict. It owns
-//! no weights, so it refuses no other change.
+//! A *bake* is a rollout that starts at its last step, which is the share that the release already
+//! has. It can step back, return and roll back like any other, but ends when that step passes.
 
 mod notification;
 mod plan;
@@ -76,7 +76,8 @@ pub struct Rollout {
     pub check_output: String,
     /// The newest changes of the rollout that no webhook has received, oldest first.
     pub notifications: Vec<Notification>,
-    /// The state of the leader's analysis at its last move. The state machine does not read it.
+    /// The state of the leader's analysis at its last move, opaque to the state machine. A bake
+    /// starts with the checkpoint of the previous bake or rollout in the same deploy.
     pub checkpoint: Bytes,
 }
 
@@ -115,12 +116,10 @@ pub enum State {
     RolledBack,
     /// The weights were changed in another way.
     TakenOver,
-    /// A bake has found the canary within its thresholds.
+    /// A bake passed at its starting share.
     Passed,
-    /// A bake has found the canary worse.
-    Failed,
-    /// A bake has ended without a verdict about the canary.
-    Inconclusive,
+    /// A bake ended immediately, because there is no previous release to compare with.
+    NotAnalyzed,
 }
 
 /// Why a rollout has its state, or what a step waits for.
@@ -188,7 +187,7 @@ pub enum Move {
     Continue,
     /// Pause the rollout as planned.
     Pause,
-    /// Make the next step. After the last step, the rollout is done.
+    /// Make the next step. After the last step, the rollout is done or the bake has passed.
     Advance,
     /// Roll the canaries back.
     RollBack,
@@ -205,12 +204,6 @@ pub enum Move {
     Warn,
     /// Record that a rollout that is done no longer steps back.
     Finalize,
-    /// End a bake as [`State::Passed`].
-    Pass,
-    /// End a bake as [`State::Failed`].
-    Fail,
-    /// End a bake as [`State::Inconclusive`].
-    GiveUp,
 }
 
 impl Rollout {
@@ -222,9 +215,9 @@ impl Rollout {
         )
     }
 
-    /// Whether the rollout only judges the share that its canary has. See [`Plan::keeps_weights`].
+    /// Whether this is a bake. See [`Plan::is_bake`].
     pub fn is_bake(&self) -> bool {
-        self.plan.keeps_weights
+        self.plan.is_bake
     }
 
     /// Whether the leader has work to do for the rollout: an analysis or a teardown.
@@ -265,22 +258,40 @@ impl Rollout {
 
     /// The step to which a step back leads. `None` if there is no such step.
     ///
-    /// A rollout that is done goes only to its last step, because the old release may no longer
-    /// work. From above the bake it goes to the bake, where both releases have the same load. From
-    /// there it goes to its first step, unless it has shipped.
+    /// From 100% it goes down only one step, because the old release may no longer work. From
+    /// above the bake step it goes to that step, where both releases have the same load. From
+    /// there it goes to the first step, unless the release has shipped.
     pub fn step_back_target(&self) -> Option<u32> {
         let position = self.position()?;
-        let target = match self.state {
-            State::Done => position.saturating_sub(1),
-            _ if self.has_shipped || position > self.plan.bake_step() => self.plan.bake_step(),
-            _ => 0,
+        let target = if self.has_all_traffic() {
+            position.saturating_sub(1)
+        } else if self.has_shipped || position > self.plan.bake_step() {
+            self.plan.bake_step()
+        } else {
+            0
         };
         (target < position).then_some(target)
     }
 
-    /// Whether the next step gives the canaries all calls.
+    /// Whether the current position routes all traffic to the canaries.
+    pub fn has_all_traffic(&self) -> bool {
+        self.position()
+            .is_some_and(|position| self.plan.share(position) == WHOLE)
+    }
+
+    /// Whether the plan has no step after the current one.
     pub fn is_at_last_step(&self) -> bool {
-        self.plan.share(self.next_step()) == WHOLE
+        self.next_step() as usize >= self.plan.steps.len()
+    }
+
+    /// Whether this is a bake at its starting share, the only step at which it can pass.
+    pub fn is_at_starting_share(&self) -> bool {
+        self.is_bake() && self.is_at_last_step()
+    }
+
+    /// "bake" or "rollout", for messages.
+    pub fn noun(&self) -> &'static str {
+        if self.is_bake() { "bake" } else { "rollout" }
     }
 
     /// The state in which the leader makes steps.
@@ -319,8 +330,7 @@ impl fmt::Display for State {
             Self::RolledBack => "rolled back",
             Self::TakenOver => "taken over",
             Self::Passed => "passed",
-            Self::Failed => "failed",
-            Self::Inconclusive => "inconclusive",
+            Self::NotAnalyzed => "not analyzed",
         })
     }
 }

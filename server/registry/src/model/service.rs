@@ -1,5 +1,6 @@
 //! One service: its groups, instances, route and the history of its route.
 
+mod replaced;
 pub(crate) mod rollback_point;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -42,6 +43,8 @@ pub struct Service {
     /// The rollbacks of groups that were removed since, by group. A restarted instance can create
     /// the group again.
     pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
+    /// The last [`GROUPS_MAX`] names that were torn down and have had no weight since, oldest first.
+    pub(crate) torn_down: VecDeque<GroupName>,
     pub(crate) instances: Instances,
     /// The changes of the route that are kept, oldest first.
     pub(crate) history: VecDeque<Arc<RouteChange>>,
@@ -125,6 +128,8 @@ impl Service {
             GroupState::Active
         } else if group.had_weight && !group.was_undone {
             GroupState::Standby
+        } else if self.torn_down.contains(&group.name) && !self.is_in_route(&group.name) {
+            GroupState::TornDown
         } else {
             GroupState::Dark
         }
@@ -233,6 +238,7 @@ impl Service {
             baseline: None,
             groups: BTreeMap::new(),
             removed_rollbacks: BTreeMap::new(),
+            torn_down: VecDeque::new(),
             instances: Instances::default(),
             history: VecDeque::new(),
             last_raise: None,
@@ -301,17 +307,23 @@ impl Service {
         }
     }
 
-    /// Removes a group. Remembers whether it was rolled back, for the last [`GROUPS_MAX`] such
-    /// groups.
+    /// Removes a group. Remembers whether it was torn down or rolled back, for the last
+    /// [`GROUPS_MAX`] groups of each kind.
     pub(crate) fn remove_group(&mut self, name: &GroupName) {
-        let Some(rollback) = self
-            .groups
-            .remove(name)
-            .and_then(|group| group.rolled_back_by)
-        else {
+        let Some(group) = self.groups.remove(name) else {
             return;
         };
 
+        if group.retiring && !self.torn_down.contains(name) {
+            if self.torn_down.len() >= GROUPS_MAX {
+                self.torn_down.pop_front();
+            }
+            self.torn_down.push_back(name.clone());
+        }
+
+        let Some(rollback) = group.rolled_back_by else {
+            return;
+        };
         let removed = &mut self.removed_rollbacks;
         if removed.len() >= GROUPS_MAX
             && let Some((oldest, _)) = removed.iter().min_by_key(|(_, rollback)| rollback.revision)
@@ -352,14 +364,6 @@ impl Service {
         new: NewRoute,
         change: &Change,
     ) -> Arc<RouteChange> {
-        // When the calls of a single group are first split, the capacity of that group is what the
-        // whole load needs. It stays the baseline until one group has all calls again.
-        self.baseline = match (self.carrying_alone(), new.route.weights.only()) {
-            (_, Some(_)) => None,
-            (Some(alone), None) => Some(self.ready_capacity(alone)),
-            (None, None) => self.baseline,
-        };
-
         let entry = Arc::new(RouteChange {
             service: self.name.clone(),
             revision: at,
@@ -378,6 +382,14 @@ impl Service {
         self.note_raise(&entry);
         self.update_groups(&new.route);
 
+        // When the calls of a single group are first split, the capacity of that group is what the
+        // whole load needs. It stays the baseline until one group has all calls again.
+        self.baseline = match (self.carrying_alone(), new.route.weights.only()) {
+            (_, Some(_)) => None,
+            (Some(alone), None) => Some(self.ready_capacity(alone)),
+            (None, None) => self.baseline,
+        };
+
         if self.history.len() >= HISTORY_MAX {
             self.history.pop_front();
         }
@@ -393,6 +405,8 @@ impl Service {
     /// Updates the groups for a new route. Weight ends the rollback of a group, and a rule
     /// suspends it.
     fn update_groups(&mut self, route: &Route) {
+        self.torn_down.retain(|name| route.weights.get(name) == 0);
+
         for (name, group) in &mut self.groups {
             let suspended = group.suspended_rollback.take();
             let rollback = group.rolled_back_by.take().or(suspended);

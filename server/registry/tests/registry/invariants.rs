@@ -80,7 +80,7 @@ pub(crate) fn check_invariants(registry: &Registry) {
 /// Checks that a live rollout is the only one of its services, and that they have its share.
 fn check_rollouts(registry: &Registry) {
     for view in registry.services().filter_map(|service| service.view()) {
-        let mut rollouts = registry.rollouts().without_bakes(&view.service);
+        let mut rollouts = registry.rollouts().of_service(&view.service);
         let judged = rollouts.find(|rollout| rollout.is_judged() && rollout.step.is_some());
         let canary = judged.and_then(|rollout| rollout.canary(&view.service));
         assert_eq!(view.canary.as_ref(), canary.map(|canary| &canary.group));

@@ -28,10 +28,12 @@ pub(crate) fn undated(outcome: Outcome) -> Outcome {
             existed,
         },
         Outcome::TornDown {
+            groups,
             instances,
             warnings,
             ..
         } => Outcome::TornDown {
+            groups,
             revision: none,
             instances,
             warnings,

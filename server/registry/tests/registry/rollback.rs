@@ -116,7 +116,9 @@ fn return_to_an_older_release_is_not_undone() {
     // While both groups have weight, it is not clear which release is bad.
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
-    world.shift(canary("v1", 5_000)).unwrap();
+    world
+        .shift(weights(&[("v1", 5_000), ("v2", 5_000)]))
+        .unwrap();
     let (_, choices) = no_way_back(world.refused(&rollback("s", Undo::Group(None))));
     assert_eq!(
         choices,
@@ -356,7 +358,9 @@ fn several_services_roll_back_together_or_not_at_all() {
 fn return_to_an_older_release_is_not_undone_if_the_older_one_was_taken_back_before() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
-    world.shift(canary("v1", 1_000)).unwrap();
+    world
+        .shift(weights(&[("v1", 1_000), ("v2", 9_000)]))
+        .unwrap();
     world
         .routed(&rollback_all(&["s"], group_of("v1"), forced()))
         .unwrap();

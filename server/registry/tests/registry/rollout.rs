@@ -48,7 +48,7 @@ pub(crate) fn steer(action: Action) -> Command {
 
 /// The move that a leader decides for the newest rollout of a service.
 pub(crate) fn decided(registry: &Registry, of: &str, to: Move) -> MoveRollout {
-    let rollout = registry.rollouts().without_bakes(&service(of)).next();
+    let rollout = registry.rollouts().of_service(&service(of)).next();
     MoveRollout {
         term: TERM,
         id: rollout.map(|rollout| rollout.id).unwrap_or_default(),
@@ -72,7 +72,7 @@ impl World {
     }
 
     pub(crate) fn rollout(&self) -> Arc<Rollout> {
-        let mut rollouts = self.registry.rollouts().without_bakes(&service("s"));
+        let mut rollouts = self.registry.rollouts().of_service(&service("s"));
         Arc::clone(rollouts.next().unwrap())
     }
 
@@ -246,7 +246,14 @@ fn start_joins_a_rollout_that_is_done_only_while_its_group_has_all_calls() {
     assert_eq!(world.stage(), "done: v2=10000");
     world.shift(switch("v3")).unwrap();
     world.refused(&steer(Action::Abort));
-    world.ask(&start(&[("s", "v2")])).unwrap();
+
+    let stale = world.refused(&start(&[("s", "v2")]));
+    assert_eq!(stale.overrides(), ["retry"]);
+    let retry = StartRollout {
+        change: retried(),
+        ..asked(&[("s", "v2")])
+    };
+    world.ask(&Command::StartRollout(retry)).unwrap();
     assert_eq!(world.stage(), "progressing: v2=100 v3=9900");
 }
 
@@ -356,11 +363,7 @@ fn registry_has_at_most_1000_live_rollouts_and_10_ended_ones_for_a_service() {
         world.moved(Move::RollBack);
     }
     assert_eq!(
-        world
-            .registry
-            .rollouts()
-            .without_bakes(&service("s"))
-            .count(),
+        world.registry.rollouts().of_service(&service("s")).count(),
         10
     );
     assert_eq!(world.registry.rollouts().closed().count(), 10);

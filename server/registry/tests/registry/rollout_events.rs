@@ -202,7 +202,7 @@ fn teardown_after_the_end_is_cancelled_when_the_control_gets_calls_again() {
     world.ask(&Command::StartRollout(asked)).unwrap();
     world.ask(&steer(Action::PromoteAll)).unwrap();
     assert!(world.rollout().awaits_teardown);
-    world.shift(canary("v1", 100)).unwrap();
+    world.retry(canary("v1", 100)).unwrap();
     assert_eq!(world.registry.rollouts().open().len(), 0);
 }
 

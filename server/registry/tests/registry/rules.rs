@@ -235,7 +235,9 @@ fn newest_release_has_the_lowest_buckets_whatever_its_name() {
         world.shift(canary(new, 9_000)).unwrap();
         let before = world.buckets();
         assert_eq!(before, format!("{new}=0..9000 {old}=9000..10000"));
-        world.shift(canary("v3", 100)).unwrap();
+        world
+            .shift(weights(&[(old, 990), (new, 8_910), ("v3", 100)]))
+            .unwrap();
         assert!(world.buckets().starts_with(&format!("v3=0..100 {new}=")));
         world.rollback().unwrap();
         assert_eq!(world.buckets(), before);

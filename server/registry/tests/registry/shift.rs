@@ -56,10 +56,12 @@ fn a_canary_leaves_the_others_their_proportions() {
     world
         .shift(weights(&[("v1", 7_500), ("v2", 2_500)]))
         .unwrap();
-    world.shift(canary("v3", 1_000)).unwrap();
-    assert_eq!(world.weights("s"), "v1=6750 v2=2250 v3=1000");
     world.shift(canary("v3", 500)).unwrap();
     assert_eq!(world.weights("s"), "v1=7125 v2=2375 v3=500");
+    world.shift(canary("v3", 1_000)).unwrap();
+    assert_eq!(world.weights("s"), "v1=6750 v2=2250 v3=1000");
+    let lower = world.shift(canary("v3", 500)).unwrap();
+    assert!(lower.changes.is_empty());
     let routed = world.shift(canary("v3", 9_999)).unwrap();
     assert_eq!(world.weights("s"), "v1=1 v3=9999");
     assert!(

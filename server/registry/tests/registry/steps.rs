@@ -144,6 +144,7 @@ pub(crate) fn targets() -> impl Strategy<Value = Target> {
         (select(&GROUPS), shares()).prop_map(|(name, share)| Target::Canary {
             group: group(name),
             share,
+            replace: false,
         }),
         Just(Target::Keep),
     ]

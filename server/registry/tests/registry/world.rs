@@ -357,6 +357,7 @@ pub(crate) fn canary(name: &str, basis_points: u32) -> Target {
     Target::Canary {
         group: group(name),
         share: Share::BasisPoints(BasisPoints::new(basis_points).unwrap()),
+        replace: false,
     }
 }
 
@@ -364,6 +365,7 @@ pub(crate) fn even(name: &str) -> Target {
     Target::Canary {
         group: group(name),
         share: Share::Even,
+        replace: false,
     }
 }
 
@@ -415,6 +417,7 @@ pub(crate) fn teardown(of: &str, name: &str, change: Change) -> Command {
     Command::Teardown(Teardown {
         service: service(of),
         group: group(name),
+        predecessors: false,
         end_streams_after_ms: 0,
         expected: None,
         change,

@@ -8,6 +8,7 @@ use trimtab_load::rate::Fault;
 use trimtab_load::summary::Summary;
 use trimtab_load::table::Row;
 
+use crate::assessment::Context;
 use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::sides::Side;
@@ -56,7 +57,12 @@ impl Successes {
     }
 
     /// Adds an interval, and returns its client errors that count as failures.
-    pub(super) fn add(&mut self, interval: &Interval, settings: &Settings) -> f64 {
+    pub(super) fn add(
+        &mut self,
+        context: &Context<'_>,
+        interval: &Interval,
+        settings: &Settings,
+    ) -> f64 {
         let mut successes = 0.0;
         let mut client_errors = 0.0;
         for sample in Side::BOTH.map(|side| &interval.sides[side]) {
@@ -76,9 +82,13 @@ impl Successes {
         let have_halved = self.recent.mean() < Some(usual / 2.0);
         let extra_errors = client_errors - self.usual_client_errors.mean().unwrap_or(0.0);
 
-        self.usual = self.usual * DECAY + Tally::new(successes, 1.0);
-        self.usual_client_errors =
-            self.usual_client_errors * DECAY + Tally::new(client_errors, 1.0);
+        // A bake that can't step back must not get used to the errors, and then pass.
+        let are_replaced_by_errors = have_halved && extra_errors > usual / 4.0;
+        if !(are_replaced_by_errors && context.step.relies_on_baseline) {
+            self.usual = self.usual * DECAY + Tally::new(successes, 1.0);
+            self.usual_client_errors =
+                self.usual_client_errors * DECAY + Tally::new(client_errors, 1.0);
+        }
 
         if have_halved && !settings.is_ignored {
             extra_errors.max(0.0)

@@ -2,7 +2,7 @@
 
 use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::plural::counted;
-use trimtab_registry::rollout::Rollout;
+use trimtab_registry::rollout::{IfNoData, Rollout};
 
 use crate::analysis::Analysis;
 use crate::checkpoint::unjudged_service;
@@ -41,6 +41,15 @@ pub(super) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> Stri
         )
     };
     let mut sentences = vec![first];
+
+    let needs_baseline = rollout.is_bake() && rollout.plan.if_no_data == IfNoData::Hold;
+    if needs_baseline && !services.iter().all(Analysis::has_baseline) {
+        sentences.push(
+            "There is NO BASELINE yet, so a bake after the switch would be held. Bake again before \
+             switching"
+                .to_owned(),
+        );
+    }
 
     // For a quiet service, this says how little is known.
     let failures = bakes
@@ -113,7 +122,7 @@ pub(super) fn describe_whole_service(services: &[Analysis]) -> String {
             (None, 0) => "its calls were NOT judged, because none was reported".to_owned(),
             (None, calls) => format!(
                 "the service is within the thresholds of its baseline, after {} to this \
-                 release. Above 50%, responses and the metrics of instances are not compared",
+                 release. Only a bake at 50% or less compares the releases on every signal",
                 counted(calls, "call")
             ),
         }

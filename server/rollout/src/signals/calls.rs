@@ -215,7 +215,7 @@ fn broken_counts(context: &Context<'_>) -> Option<Assessment> {
 fn too_few(context: &Context<'_>) -> Option<Assessment> {
     let plan = &context.rollout.plan;
     let calls = context.calls.canary;
-    if plan.judges_only_service() {
+    if context.step.relies_on_baseline {
         return quiet::too_few_calls(context, calls as f64);
     }
 

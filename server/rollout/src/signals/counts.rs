@@ -10,7 +10,7 @@
 
 mod bake;
 mod describe;
-pub(super) mod quiet;
+pub(crate) mod quiet;
 
 use std::collections::BTreeMap;
 

@@ -1,82 +1,94 @@
-//! A bake has the verdict of a rollout, and keeps the weights.
+//! A bake moves like a rollout, never exceeds its starting share, and inherits from earlier bakes.
 
-use trimtab_registry::command::Target;
-use trimtab_registry::rollout::{IfNoData, Plan, State};
+use trimtab_registry::command::{Change, Target};
+use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
+use trimtab_registry::rejection::{DeployRefusal, Rejection};
+use trimtab_registry::rollout::{Action, Cause, IfNoData, NotificationKind, Plan, State};
 use trimtab_registry::route::Weights;
+use trimtab_rollout::{Forecast, stored_checkpoint};
 
+use crate::registry::{bake_for, canary, rollback, switch_to};
 use crate::world::{HEALTHY, Release, World, failing, taking};
 
-const BAKE_SECONDS: u32 = 600;
+fn with_canary(percent: u32, release: Release) -> World {
+    let mut world = World {
+        canary: release,
+        ..World::with_history(4, HEALTHY)
+    };
+    world.log.shift("s", canary("v2", percent, false));
+    world
+}
 
-/// Gives v2 this share by hand.
-fn shift(world: &mut World, percent: u32) {
-    let shares = [("v1", 100 - percent), ("v2", percent)];
-    let weights = shares
-        .into_iter()
-        .filter(|(_, percent)| *percent > 0)
-        .map(|(group, percent)| (group.parse().unwrap(), 100 * percent));
+/// Runs a 10-minute bake until the CLI would exit, and returns its stage.
+fn bake(world: &mut World) -> String {
+    world.log.start(bake_for(600));
+    world.answer()
+}
+
+#[track_caller]
+fn pass_and_switch(world: &mut World) {
+    assert_eq!(bake(world), "passed at 2500", "{}", world.message());
+    world.log.shift("s", switch_to("v2"));
+}
+
+fn switched() -> World {
+    let mut world = with_canary(25, HEALTHY);
+    pass_and_switch(&mut world);
+    world
+}
+
+fn restart_registry(world: &mut World) {
+    world.history = Default::default();
+    world.elect();
+}
+
+fn weight(world: &World) -> u32 {
     world
         .log
-        .shift("s", Target::Weights(Weights::new(weights).unwrap()));
+        .registry
+        .canary_weight(&world.log.rollout().canaries[0])
 }
 
-fn with_canary(percent: u32, canary: Release) -> World {
-    let mut world = World {
-        canary,
-        ..World::with_history(3, HEALTHY)
-    };
-    shift(&mut world, percent);
-    world
+fn notifications(world: &World) -> Vec<NotificationKind> {
+    let bake = world.log.rollout();
+    bake.notifications.iter().map(|sent| sent.kind).collect()
 }
 
-fn start(world: &mut World) {
-    world.log.start(Plan {
-        keeps_weights: true,
-        bake_seconds: BAKE_SECONDS,
-        ..Plan::default()
-    });
-}
-
-/// The verdict, and the seconds until it.
-fn bake(world: &mut World) -> (State, u32) {
-    let route = |world: &World| {
-        world
-            .log
-            .registry
-            .services()
-            .next()
-            .unwrap()
-            .route_revision()
-    };
-    let before = route(world);
-    start(world);
-
-    let seconds = world.run_until(|world| world.log.rollout().state != State::Progressing);
-    assert_eq!(route(world), before);
-    (world.log.rollout().state, seconds)
+fn forecast(world: &World) -> Forecast {
+    let log = &world.log;
+    Forecast::new(&log.registry, &log.rollout(), &world.history, log.now_ms)
 }
 
 #[test]
-fn healthy_release_passes_before_and_after_the_switch() {
-    let mut world = with_canary(5, HEALTHY);
-    for percent in [5, 100] {
-        shift(&mut world, percent);
-        let (state, seconds) = bake(&mut world);
-        assert_eq!(state, State::Passed, "{}", world.message());
-        assert!(
-            (BAKE_SECONDS..BAKE_SECONDS + 30).contains(&seconds),
-            "{seconds}"
+fn healthy_release_passes_on_time_at_any_share() {
+    let mut world = with_canary(1, HEALTHY);
+    for percent in [1, 5, 40, 75, 100] {
+        world.log.shift("s", canary("v2", percent, false));
+        let began = world.seconds;
+
+        assert_eq!(bake(&mut world), format!("passed at {percent}00"));
+        assert!((600..630).contains(&(world.seconds - began)));
+        assert_eq!(weight(&world), 100 * percent);
+        assert_eq!(
+            notifications(&world),
+            [NotificationKind::Started, NotificationKind::Passed]
         );
     }
 }
 
 #[test]
-fn failing_release_ends_the_bake_early() {
-    for percent in [5, 50, 90, 100] {
+fn failing_release_is_rolled_back_from_any_share() {
+    for (percent, seconds_max) in [(5, 180), (50, 180), (90, 300), (100, 300)] {
         let mut world = with_canary(percent, failing(0.3));
-        let (state, seconds) = bake(&mut world);
-        assert_eq!(state, State::Failed, "{}", world.message());
-        assert!(seconds < 180, "{percent}%: {seconds} s");
+        bake(&mut world);
+
+        assert_eq!(weight(&world), 0, "{}", world.message());
+        assert!(
+            world.seconds < seconds_max,
+            "{percent}%: {} s",
+            world.seconds
+        );
+        assert!(notifications(&world).contains(&NotificationKind::RolledBack));
     }
 }
 
@@ -85,101 +97,226 @@ fn release_that_is_slow_since_the_switch_is_not_its_own_baseline() {
     let mut world = with_canary(100, taking(2_000.0));
     world.record(900);
 
-    assert_eq!(bake(&mut world).0, State::Failed, "{}", world.message());
-    world.assert_says("latency");
+    assert_eq!(bake(&mut world), "rolled back at 5000");
 }
 
 #[test]
 fn cold_release_gets_time_to_warm_up() {
     for percent in [25, 100] {
         let mut world = with_canary(percent, taking(200.0));
-        start(&mut world);
+        world.log.start(bake_for(600));
         world.run(60);
 
         world.canary = HEALTHY;
-        world.answer();
-        assert_eq!(
-            world.log.rollout().state,
-            State::Passed,
-            "{}",
-            world.message()
-        );
+        assert_eq!(world.answer(), format!("passed at {percent}00"));
     }
 }
 
 #[test]
-fn failing_old_release_is_no_verdict_against_the_new_one() {
-    let mut world = with_canary(25, HEALTHY);
-    world.control = failing(0.3);
+fn scaled_down_release_gets_no_more_traffic_than_it_can_take() {
+    let mut world = switched();
+    for id in ["v1-1", "v1-2", "v1-3"] {
+        world.log.remove(id, None);
+    }
+    world.canary = failing(0.15);
 
-    assert_eq!(bake(&mut world).0, State::Inconclusive);
-    world.assert_says("A rollback may do harm");
+    assert_eq!(bake(&mut world), "held at 9000");
+    assert!(world.log.rollout().canaries[0].control_capacity > 300);
+    world.run(7_200);
+    assert_eq!(world.stage(), "held at 9000");
+
+    world.log.grow("s", "v1");
+    world.run_until(|world| weight(world) == 0);
 }
 
 #[test]
-fn failing_old_release_is_found_also_without_a_baseline() {
-    let mut world = with_canary(60, HEALTHY);
-    world.record(3_700);
+fn hotfix_ships_while_the_old_release_fails() {
+    let mut world = World::with_history(4, failing(0.3));
+    world.log.shift("s", canary("v2", 25, false));
+
+    pass_and_switch(&mut world);
+    assert_eq!(bake(&mut world), "passed at 10000");
+}
+
+#[test]
+fn shared_outage_only_delays_a_healthy_release() {
+    for percent in [25, 100] {
+        let mut world = with_canary(percent, HEALTHY);
+        world.log.start(bake_for(600));
+        world.run(120);
+        world.shared_failures = |_| 0.2;
+        world.run(90);
+        assert!(weight(&world) < 100 * percent);
+
+        // A re-run must not undo the step back.
+        world.log.shift("s", canary("v2", percent, false));
+        assert!(weight(&world) < 100 * percent);
+
+        world.shared_failures = |_| 0.0;
+        assert_eq!(world.answer(), format!("passed at {percent}00"));
+
+        world.log.apply(&rollback(None));
+        assert_eq!(weight(&world), 0);
+    }
+}
+
+#[test]
+fn baseline_survives_restarts_and_long_canaries() {
+    for (release, end) in [(HEALTHY, State::Passed), (failing(0.1), State::RolledBack)] {
+        let mut world = with_canary(25, HEALTHY);
+        restart_registry(&mut world);
+        pass_and_switch(&mut world);
+        restart_registry(&mut world);
+
+        world.canary = release;
+        bake(&mut world);
+        assert_eq!(world.log.rollout().state, end, "{}", world.message());
+    }
+}
+
+#[test]
+fn step_back_that_went_badly_is_not_repeated_by_the_next_bake() {
+    let mut world = switched();
+    world.canary = failing(0.05);
     world.control = failing(1.0);
+    assert_eq!(bake(&mut world), "held at 10000");
+    assert!(notifications(&world).contains(&NotificationKind::SteppedBack));
+    world.log.steer(Action::Promote);
 
-    assert_eq!(bake(&mut world).0, State::Inconclusive);
-    world.assert_says("A rollback may do harm");
+    world.log.start(bake_for(1_800));
+    assert!(stored_checkpoint(&world.log.rollout()).is_way_back_broken);
+    assert_eq!(world.answer(), "held at 10000");
+    assert!(!notifications(&world).contains(&NotificationKind::SteppedBack));
 }
 
 #[test]
-fn bake_without_a_baseline_does_not_pass() {
+fn bake_that_cannot_step_back_does_not_pass_by_outlasting_the_problem() {
+    let not_found = Release {
+        client_errors: 0.9,
+        ..HEALTHY
+    };
+    for release in [failing(0.2), not_found] {
+        let mut world = switched();
+        world.log.set_policy(RoutePolicy {
+            fallback: FallbackPolicy::None,
+            ..RoutePolicy::default()
+        });
+        world.canary = release;
+        assert_eq!(bake(&mut world), "held at 10000");
+        world.run(4_000);
+        assert_eq!(world.stage(), "held at 10000");
+
+        world.canary = HEALTHY;
+        let seconds = world.run_until(|world| world.log.rollout().state == State::Passed);
+        assert!(seconds >= 600, "{seconds}");
+    }
+}
+
+#[test]
+fn bake_without_a_baseline_warns_and_is_held() {
     let mut world = with_canary(100, HEALTHY);
     world.record(3_700);
 
-    assert_eq!(bake(&mut world).0, State::Inconclusive);
-    world.assert_says("only the whole service can be judged");
+    assert_eq!(bake(&mut world), "held at 10000");
+    assert!(forecast(&world).warnings[0].contains("no baseline"));
 }
 
 #[test]
-fn release_that_fails_most_calls_is_worse_without_a_baseline() {
+fn outage_is_detected_without_a_baseline() {
     let mut world = with_canary(100, HEALTHY);
     world.record(3_700);
     world.canary = failing(0.9);
     world.log.start(Plan {
-        keeps_weights: true,
         if_no_data: IfNoData::Continue,
-        ..Plan::default()
+        ..bake_for(600)
     });
 
     world.answer();
-    assert_eq!(
-        world.log.rollout().state,
-        State::Failed,
-        "{}",
-        world.message()
-    );
+    assert_eq!(weight(&world), 0, "{}", world.message());
 }
 
 #[test]
-fn new_leader_continues_a_bake_with_its_baseline() {
-    let mut world = with_canary(100, HEALTHY);
-    start(&mut world);
-    world.run(120);
+fn low_traffic_is_reported_before_the_switch() {
+    let mut world = with_canary(25, HEALTHY);
+    restart_registry(&mut world);
+    world.calls_per_second = 0.4;
+    world.record(600);
+    world.log.start(bake_for(600));
 
-    world.history = Default::default();
-    world.elect();
-    world.canary = failing(0.3);
-    world.answer();
-    assert_eq!(
-        world.log.rollout().state,
-        State::Failed,
-        "{}",
-        world.message()
+    let forecast = forecast(&world);
+    assert!(
+        forecast.summary.contains("about 60 requests"),
+        "{forecast:?}"
     );
+    assert!(forecast.warnings[0].contains("--for 17m"), "{forecast:?}");
+    assert_eq!(world.answer(), "passed at 2500");
+    world.assert_says("NO BASELINE");
 }
 
 #[test]
-fn change_of_the_weights_ends_a_bake_without_a_verdict() {
-    let mut world = with_canary(5, HEALTHY);
-    start(&mut world);
-    world.run(BAKE_SECONDS - 10);
+fn report_only_holds_and_blocks_the_switch_even_after_a_shift() {
+    let mut world = with_canary(25, failing(0.3));
+    world.log.start(Plan {
+        report_only: true,
+        ..bake_for(600)
+    });
+    assert_eq!(world.answer(), "held at 2500");
+    assert_eq!(world.log.rollout().finding.cause, Cause::Analysis);
 
-    shift(&mut world, 10);
-    world.run(60);
+    let lower = [("v1", 9_500), ("v2", 500)].map(|(name, weight)| (name.parse().unwrap(), weight));
+    for away in [
+        canary("v2", 25, false),
+        Target::Weights(Weights::new(lower).unwrap()),
+        switch_to("v1"),
+    ] {
+        world.log.shift("s", away);
+        let switched = world.log.try_shift("s", switch_to("v2"), Change::default());
+        assert!(matches!(
+            switched,
+            Err(Rejection::Deploy(DeployRefusal::BakeNotPassed { .. }))
+        ));
+    }
     assert_eq!(world.log.rollout().state, State::TakenOver);
+
+    let force = Change {
+        force: true,
+        ..Change::default()
+    };
+    world.log.try_shift("s", switch_to("v2"), force).unwrap();
+}
+
+#[test]
+fn joining_never_shortens_or_weakens_a_bake() {
+    let mut world = with_canary(25, HEALTHY);
+    world.log.start(Plan {
+        report_only: true,
+        ..bake_for(300)
+    });
+    let id = world.log.rollout().id;
+    world.run(100);
+
+    let lenient = Plan {
+        ignore: vec!["latency".to_owned()],
+        ..bake_for(3_600)
+    };
+    for plan in [bake_for(900), bake_for(60), lenient.clone()] {
+        world.log.start(plan);
+    }
+    assert_eq!(world.answer(), "passed at 2500");
+    assert!((900..930).contains(&world.seconds), "{}", world.seconds);
+
+    let joined = world.log.rollout();
+    assert_eq!(joined.id, id);
+    assert!(!joined.plan.report_only && !joined.plan.covers(&lenient));
+}
+
+#[test]
+fn pass_at_full_traffic_is_reused_unless_it_was_shorter() {
+    let mut world = switched();
+    bake(&mut world);
+
+    world.log.start(bake_for(600));
+    assert_eq!(world.stage(), "passed at 10000");
+    world.log.start(bake_for(1_800));
+    assert_eq!(world.stage(), "progressing at 10000");
 }

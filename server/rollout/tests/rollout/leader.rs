@@ -119,12 +119,27 @@ fn control_is_torn_down_when_its_time_is_over_whichever_replica_leads() {
     world.log.apply(&Command::Teardown(Teardown {
         service: "s".parse().unwrap(),
         group: "v1".parse().unwrap(),
+        predecessors: false,
         end_streams_after_ms: 0,
         expected: None,
         change: Change::default(),
     }));
     world.run(5);
     assert!(!world.log.rollout().is_open());
+}
+
+#[test]
+fn teardown_timer_skips_a_build_installed_under_the_old_name() {
+    let mut world = World::new(Plan {
+        teardown_after_seconds: Some(60),
+        ..Plan::default()
+    });
+    world.log.steer(Action::PromoteAll);
+    world.log.register("s", "v1", 0);
+
+    world.run_until(|world| !world.teardowns.is_empty() || !world.log.rollout().is_open());
+    assert!(world.teardowns.is_empty());
+    world.assert_says("SKIPPED s v1");
 }
 
 #[test]

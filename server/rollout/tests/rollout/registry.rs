@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use trimtab_registry::command::{
-    AdjustInstance, Adjustment, Change, Command, Deregister, NewCanary, Register, ServiceShift,
-    Shift, StartRollout, SteerRollout, Target,
+    AdjustInstance, Adjustment, Change, Command, Deregister, NewCanary, Register, Rollback,
+    RollbackTarget, ServiceShift, Share, Shift, StartRollout, SteerRollout, Target, Undo,
 };
 use trimtab_registry::instance::{Capacity, DeclaredStatus, Instance, InstanceSpec, Metadata};
+use trimtab_registry::outcome::Outcome;
 use trimtab_registry::policy::RoutePolicy;
+use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Plan, Rollout};
+use trimtab_registry::route::BasisPoints;
 use trimtab_registry::state::Registry;
 
 use crate::promises;
@@ -65,13 +68,18 @@ impl Log {
     }
 
     pub(crate) fn apply(&mut self, command: &Command) {
+        self.try_apply(command).unwrap();
+    }
+
+    pub(crate) fn try_apply(&mut self, command: &Command) -> Result<Outcome, Rejection> {
         let (index, term) = (self.registry.applied().index + 1, self.term);
         let before = matches!(command, Command::MoveRollout(_)).then(|| self.rollout());
         let applied = self.registry.apply(Position { index, term }, command);
-        applied.outcome.unwrap();
+        let outcome = applied.outcome?;
         if let Some(before) = before {
             promises::check(&self.registry, &before, &self.rollout());
         }
+        Ok(outcome)
     }
 
     /// The instances of a group of "s".
@@ -153,6 +161,15 @@ impl Log {
     }
 
     pub(crate) fn shift(&mut self, service: &str, target: Target) {
+        self.try_shift(service, target, Change::default()).unwrap();
+    }
+
+    pub(crate) fn try_shift(
+        &mut self,
+        service: &str,
+        target: Target,
+        change: Change,
+    ) -> Result<Outcome, Rejection> {
         let shifts = vec![ServiceShift {
             service: service.parse().unwrap(),
             target,
@@ -163,9 +180,9 @@ impl Log {
         }];
         let change = Change {
             at_ms: self.now_ms,
-            ..Change::default()
+            ..change
         };
-        self.apply(&Command::Shift(Shift { shifts, change }));
+        self.try_apply(&Command::Shift(Shift { shifts, change }))
     }
 
     pub(crate) fn set_policy(&mut self, policy: RoutePolicy) {
@@ -194,7 +211,39 @@ impl Log {
     }
 
     pub(crate) fn rollout(&self) -> Arc<Rollout> {
-        let mut rollouts = self.registry.rollouts().with_bakes(&"s".parse().unwrap());
+        let mut rollouts = self.registry.rollouts().of_service(&"s".parse().unwrap());
         Arc::clone(rollouts.next().unwrap())
+    }
+}
+
+pub(crate) fn canary(group: &str, percent: u32, replace: bool) -> Target {
+    Target::Canary {
+        group: group.parse().unwrap(),
+        share: Share::BasisPoints(BasisPoints::new(100 * percent).unwrap()),
+        replace,
+    }
+}
+
+pub(crate) fn switch_to(group: &str) -> Target {
+    Target::SwitchTo(group.parse().unwrap())
+}
+
+pub(crate) fn rollback(group: Option<&str>) -> Command {
+    let target = RollbackTarget {
+        service: "s".parse().unwrap(),
+        undo: Undo::Group(group.map(|name| name.parse().unwrap())),
+        expected: None,
+    };
+    Command::Rollback(Rollback {
+        targets: vec![target],
+        change: Change::default(),
+    })
+}
+
+pub(crate) fn bake_for(seconds: u32) -> Plan {
+    Plan {
+        is_bake: true,
+        bake_seconds: seconds,
+        ..Plan::default()
     }
 }

@@ -28,6 +28,8 @@ mod policy;
 pub(crate) struct Canary {
     group: String,
     basis_points: Option<u32>,
+    #[serde(default)]
+    replace: bool,
     min_ready: Option<u32>,
     expected_route_revision: Option<u64>,
 }
@@ -72,7 +74,10 @@ pub(crate) struct Rollback {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Teardown {
+    #[serde(default)]
     group: String,
+    #[serde(default)]
+    replaced_by: String,
     quiet_ms: Option<u64>,
     end_streams_after_ms: Option<u64>,
     #[serde(default)]
@@ -110,6 +115,7 @@ pub(crate) async fn canary(
         target: Some(Target::Canary(v1::Canary {
             group: body.group.clone(),
             basis_points: body.basis_points,
+            replace: body.replace,
         })),
         expected_route_revision: body.expected_route_revision,
         min_ready: body.min_ready,
@@ -248,6 +254,7 @@ pub(crate) async fn teardown(
         quiet: millis(change.body.quiet_ms),
         options: change.options,
         end_streams_after: millis(change.body.end_streams_after_ms),
+        replaced_by: change.body.replaced_by,
         ignore_alarms: change.body.ignore_alarms,
     };
     Ok(Json(

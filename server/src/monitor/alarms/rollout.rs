@@ -24,7 +24,7 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
     let mut alarms = Vec::new();
     if rollout.state == State::Held {
         let share = percent(rollout.share());
-        let message = format!("the rollout of {group} is held at {share}%");
+        let message = format!("the {} of {group} is held at {share}%", rollout.noun());
         alarms.push(Alarm {
             details: vec![format!("The reason: {}", rollout.finding.message)],
             group: group.to_string(),
@@ -52,6 +52,11 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
         });
     }
 
+    // As after a rollout, it's normal for an idle release to scale down.
+    if rollout.has_all_traffic() {
+        return alarms;
+    }
+
     if service.check_control_runs(canary).is_err() {
         let control = canary.control_names();
         let message = format!(
@@ -64,10 +69,14 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
         });
     } else if let Err(finding) = service.check_control(canary) {
         let limit = percent(SAFE_SHARE_MAX);
+        let consequence = if rollout.is_bake() {
+            format!("the bake of {group} may be unable to roll back")
+        } else {
+            format!("the rollout of {group} makes no step beyond {limit}%")
+        };
         alarms.push(Alarm {
             advice: format!(
-                "Start instances of {}. Until then the rollout of {group} makes no step beyond \
-                 {limit}%",
+                "Start instances of {}. Until then {consequence}",
                 canary.control_names()
             ),
             ..alarm(AlarmKind::TooFewInstances, finding.message)

@@ -326,7 +326,10 @@ fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
     let mut candidates = coverage.groups.iter().filter(is_ready).filter(|group| {
         !matches!(
             group.state,
-            GroupState::Retiring | GroupState::RolledBack | GroupState::Remote
+            GroupState::Retiring
+                | GroupState::RolledBack
+                | GroupState::TornDown
+                | GroupState::Remote
         )
     });
     match (candidates.next()?, candidates.next()) {

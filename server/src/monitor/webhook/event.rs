@@ -38,7 +38,7 @@ impl Event {
             .iter()
             .map(|canary| format!("{} {}", canary.service, canary.group))
             .collect();
-        let mut text = format!("The rollout of {} {what}", canaries.join(", "));
+        let mut text = format!("The {} of {} {what}", rollout.noun(), canaries.join(", "));
         if !change.message.is_empty() {
             text.extend([": ", &change.message]);
         }
@@ -90,6 +90,7 @@ fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
             "rollout.rolled_back",
             format!("was rolled back at {share}%"),
         ),
+        NotificationKind::Passed => ("rollout.passed", format!("passed at {share}%")),
         NotificationKind::Shipped => ("rollout.shipped", "has shipped".to_owned()),
         NotificationKind::ControlWorse => (
             "rollout.control_worse",

@@ -1,78 +1,143 @@
-//! Starts a bake, and ends it when the weights that it judges have changed.
+//! Starts or joins a bake. Once started, a bake moves like any other rollout.
 
 use std::sync::Arc;
 
+use crate::apply::rollout::by_operator;
 use crate::apply::shift::unknown_group;
-use crate::model::command::{NewCanary, StartRollout};
-use crate::model::name::ServiceName;
+use crate::model::command::{Change, NewCanary, StartRollout};
+use crate::model::group::Group;
+use crate::model::name::{GroupName, ServiceName};
 use crate::model::outcome::{Done, Outcome};
 use crate::model::rejection::{Invalid, Rejection, RolloutRefusal};
 use crate::model::revision::Position;
-use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
+use crate::model::rollout::{Canary, Cause, Finding, Plan, Rollout, State};
+use crate::model::route::WHOLE;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Starts a bake. A request for the same canary and plan joins the running bake, so the request
-    /// is safe to repeat.
+    /// Starts a bake, unless one is running or the deploy already has its result.
     pub(super) fn start_bake(
         &mut self,
         at: Position,
-        asked: &StartRollout,
+        request: &StartRollout,
     ) -> Result<Done, Rejection> {
-        let [named] = asked.canaries.as_slice() else {
+        let [named] = request.canaries.as_slice() else {
             let rule = "must be one for a bake";
-            return Err(Invalid::new("canaries", asked.canaries.len(), rule).into());
+            return Err(Invalid::new("canaries", request.canaries.len(), rule).into());
         };
-        let canary = self.canary_of_bake(named)?;
-        let share = self.canary_weight(&canary);
-
-        let mut bake = Rollout::new(at, vec![canary], asked);
-        bake.plan.steps = vec![share];
-        bake.state = State::Progressing;
-        bake.step = Some(0);
-        bake.step_started_at_ms = asked.change.at_ms;
-
-        match self.rollouts.judged(&named.service).cloned() {
-            Some(rollout) if !rollout.is_bake() => {
-                return Err(RolloutRefusal::Judged(named.service.clone()).into());
-            }
-            Some(running) if running.plan == bake.plan && has_canary(&running, named) => {
-                return Ok(self.no_change(at).map(|routed| Outcome::Rollout {
-                    rollout: running,
-                    joined: true,
-                    routed,
-                }));
-            }
-            Some(_) => {
-                let at_ms = Some(asked.change.at_ms);
-                self.interrupt_bake(at, &named.service, "another bake has started", at_ms);
-            }
-            None => self.check_room_for_rollout()?,
+        let running = self.rollouts.judged(&named.service);
+        if running.is_some_and(|rollout| !rollout.is_bake()) {
+            return Err(RolloutRefusal::Judged(named.service.clone()).into());
         }
 
-        let done = self.no_change(at);
+        let canary = self.canary_of_bake(named)?;
+        let share = self.canary_weight(&canary);
+        let plan = request.plan.starting_at(share);
+        let has_controls = !canary.controls.is_empty();
+
+        let (service, _) = self.current(&named.service, None)?;
+        let previous = self.latest_analysis(service, &named.group).cloned();
+        if let Some(previous) = previous.as_ref().filter(|previous| previous.is_bake()) {
+            if previous.is_live() && !request.replace {
+                let joined = self.extend_bake(at, previous, &plan);
+                return Ok(self.join(at, joined));
+            }
+
+            // A pass below 100% is never reused: the script is about to switch on the strength of
+            // it, and the instances may have been reinstalled since.
+            let is_final = matches!(previous.state, State::Passed | State::NotAnalyzed)
+                && previous.has_all_traffic()
+                && share == WHOLE;
+            let is_enough = previous.plan.covers(&plan) && !request.replace;
+            if is_final && (is_enough || !has_controls) {
+                return Ok(self.join(at, Arc::clone(previous)));
+            }
+        }
+        if running.is_none() {
+            self.check_room_for_rollout()?;
+        }
+
+        let mut bake = Rollout::new(at, vec![canary], request);
+        bake.step = Some(plan.steps.len() as u32 - 1);
+        bake.step_started_at_ms = request.change.at_ms;
+        bake.plan = plan;
+        bake.has_shipped = share == WHOLE;
+        if has_controls {
+            bake.state = State::Progressing;
+        } else {
+            bake.state = State::NotAnalyzed;
+            let message = "there is no previous release to compare it with or roll back to";
+            bake.finding = Finding::new(Cause::None, message);
+        }
+        if let Some(previous) = previous.filter(|previous| previous.canaries.len() == 1) {
+            bake.checkpoint = previous.checkpoint.clone();
+        }
+
+        self.interrupt_bake(
+            at,
+            &named.service,
+            "replaced with another bake",
+            &request.change,
+        );
+        let mut done = self.no_change(at);
+        done.events = self.note_state(at, &bake, &request.change);
         Ok(self.finish(at, bake, done))
     }
 
-    /// Ends the running bake of a service without a verdict. `at_ms` is the time, if it is known.
+    /// Makes a running bake satisfy a second request too, if they differ only in duration or in
+    /// `report_only`. Otherwise the second request needs its own bake afterwards.
+    fn extend_bake(
+        &mut self,
+        at: Position,
+        running: &Arc<Rollout>,
+        requested: &Plan,
+    ) -> Arc<Rollout> {
+        let mut plan = running.plan.clone();
+        if plan.has_same_signals(requested) {
+            plan.report_only &= requested.report_only;
+            // A bake with shortened analysis windows can't stand in for a longer one.
+            if plan.step_seconds == requested.step_seconds {
+                plan.bake_seconds = plan.bake_seconds.max(requested.bake_seconds);
+            }
+        }
+        if plan == running.plan {
+            return Arc::clone(running);
+        }
+
+        // The new revision invalidates a pass that the leader decided under the old plan.
+        self.store(
+            at,
+            Rollout {
+                plan,
+                ..Rollout::clone(running)
+            },
+        )
+    }
+
+    /// The outcome of a start request that found an existing rollout.
+    pub(super) fn join(&mut self, at: Position, rollout: Arc<Rollout>) -> Done {
+        self.no_change(at).map(|routed| Outcome::Rollout {
+            rollout,
+            joined: true,
+            routed,
+        })
+    }
+
+    /// Ends a service's running bake, if it has one, and leaves the weights as they are.
     pub(super) fn interrupt_bake(
         &mut self,
         at: Position,
         service: &ServiceName,
         reason: &str,
-        at_ms: Option<u64>,
+        change: &Change,
     ) {
-        let running = self
-            .rollouts
-            .judged(service)
-            .filter(|rollout| rollout.is_bake());
-        let Some(mut bake) = running.cloned().map(Arc::unwrap_or_clone) else {
+        let Some(running) = self.rollouts.live(service).filter(|live| live.is_bake()) else {
             return;
         };
 
-        bake.state = State::TakenOver;
-        bake.finding = Finding::new(Cause::Operator, reason);
-        bake.changed_at_ms = at_ms.unwrap_or(bake.changed_at_ms);
+        let mut bake = Rollout::clone(running);
+        bake.enter(State::TakenOver, by_operator(reason, change), change);
+        bake.changed_at_ms = change.at_ms.max(running.changed_at_ms);
         self.store(at, bake);
     }
 
@@ -85,31 +150,31 @@ impl Registry {
             let NewCanary { service, group } = named.clone();
             return Err(RolloutRefusal::HasNoCalls { service, group }.into());
         }
+        service.check_no_newer_control(&named.group)?;
 
-        // A release that has all calls has no control with weight. It is compared with the earlier
-        // calls of the releases that it has replaced.
-        let controls: Vec<_> = match route.weights.only() {
-            Some(_) => service.replaced_by(&named.group).cloned().collect(),
-            None => route
-                .weights
-                .iter()
-                .map(|(name, _)| name.clone())
-                .filter(|name| *name != named.group)
+        // At 100%, the controls are the releases that a rollback would return to.
+        let is_control = |name: &&GroupName| {
+            **name != named.group && service.group(name).is_some_and(Group::can_be_restored)
+        };
+        let controls = match route.weights.only() {
+            Some(_) => service
+                .replaced_by(&named.group)
+                .filter(is_control)
+                .cloned()
                 .collect(),
+            None => {
+                let weighted = route.weights.iter().map(|(name, _)| name);
+                weighted.filter(is_control).cloned().collect()
+            }
         };
 
         Ok(Canary {
             service: named.service.clone(),
             group: named.group.clone(),
-            control_capacity: service.capacity_of(&controls),
+            control_capacity: group.capacity_before_raise,
             baseline_until_ms: group.raise.as_ref().map_or(0, |raise| raise.at_ms),
             controls,
             restarts: Vec::new(),
         })
     }
-}
-
-fn has_canary(bake: &Rollout, named: &NewCanary) -> bool {
-    bake.canary(&named.service)
-        .is_some_and(|canary| canary.group == named.group)
 }

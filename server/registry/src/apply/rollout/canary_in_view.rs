@@ -53,7 +53,7 @@ impl Registry {
 
         let mut rollouts: Vec<_> = rerouted
             .chain(shifted)
-            .flat_map(|service| self.rollouts.with_bakes(service))
+            .flat_map(|service| self.rollouts.of_service(service))
             .collect();
         if let Outcome::Rollout { rollout, .. } = outcome {
             rollouts.push(rollout);
@@ -68,7 +68,7 @@ impl Registry {
 
     /// The group that a rollout or a bake judges in a service, from its first step on.
     pub(crate) fn canary_for_view(&self, service: &ServiceName) -> Option<GroupName> {
-        let mut rollouts = self.rollouts.with_bakes(service);
+        let mut rollouts = self.rollouts.of_service(service);
         let judged = rollouts.find(|rollout| rollout.is_judged() && rollout.step.is_some())?;
         Some(judged.canary(service)?.group.clone())
     }

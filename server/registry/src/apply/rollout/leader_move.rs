@@ -28,22 +28,10 @@ impl Registry {
         let mut rollout = Rollout::clone(current);
         let finding = asked.finding.clone();
         let change = &rollout.own_change(&reason(&rollout, asked), asked.at_ms);
-        let is_baking = rollout.is_live() && rollout.is_bake();
         let is_running = rollout.is_live() && rollout.state != State::Paused;
 
         let done = match asked.to {
             Move::Stay if rollout.is_open() => self.no_change(at),
-            Move::Pass if is_baking => {
-                self.set_state(at, &mut rollout, State::Passed, finding, change)
-            }
-            Move::Fail if is_baking => {
-                self.set_state(at, &mut rollout, State::Failed, finding, change)
-            }
-            Move::GiveUp if is_baking => {
-                self.set_state(at, &mut rollout, State::Inconclusive, finding, change)
-            }
-            // A bake never changes weights, so the moves below do not apply to it.
-            _ if rollout.is_bake() => return Err(RolloutRefusal::Changed.into()),
             Move::Warn if rollout.is_judged() => self.no_change(at),
             Move::Hold if is_running => {
                 self.set_state(at, &mut rollout, State::Held, finding, change)
@@ -68,6 +56,9 @@ impl Registry {
             }
             Move::Pause if is_running => {
                 self.set_state(at, &mut rollout, State::Paused, finding, change)
+            }
+            Move::Advance if is_running && rollout.is_at_starting_share() => {
+                self.set_state(at, &mut rollout, State::Passed, finding, change)
             }
             Move::Advance if is_running => {
                 let step = rollout.next_step();
@@ -110,6 +101,9 @@ impl Registry {
             }
             Move::EndTeardown if rollout.awaits_teardown => {
                 rollout.awaits_teardown = false;
+                if !finding.message.is_empty() {
+                    rollout.finding.message.extend([". ", &finding.message]);
+                }
                 self.no_change(at)
             }
             _ => return Err(RolloutRefusal::Changed.into()),
@@ -160,7 +154,7 @@ impl Rollout {
 
         Change {
             author: Author {
-                actor: Actor::parse(&format!("rollout {}", self.id)).unwrap_or_default(),
+                actor: Actor::parse(&format!("{} {}", self.noun(), self.id)).unwrap_or_default(),
                 identity: Identity::registry(),
             },
             reason: Reason::parse(&reason[..end]).unwrap_or_default(),

@@ -42,12 +42,8 @@ impl Registry {
 impl Rollout {
     /// Adds a notification if the change since `before` has one.
     pub(super) fn notify(&mut self, before: Option<&Rollout>) {
-        // A bake has no notifications, because the script that waits for it acts on its verdict.
-        if self.is_bake() {
-            return;
-        }
-
         let kind = match (before, self.state) {
+            (_, State::NotAnalyzed) => return,
             (None, _) => NotificationKind::Started,
             (Some(before), _) if self.position() < before.position() => {
                 NotificationKind::SteppedBack
@@ -60,6 +56,7 @@ impl Rollout {
             (_, State::Held) => NotificationKind::Held,
             (_, State::RolledBack) => NotificationKind::RolledBack,
             (_, State::Done) => NotificationKind::Shipped,
+            (_, State::Passed) => NotificationKind::Passed,
             _ => return,
         };
 

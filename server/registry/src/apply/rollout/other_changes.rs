@@ -21,7 +21,7 @@ impl Registry {
     /// also means the canary after the rollout was rolled back, until the route changes again: the
     /// operator wanted the same as the rollout, and was only slower.
     pub(crate) fn rollback_target<'a>(&self, asked: &'a RollbackTarget) -> Cow<'a, RollbackTarget> {
-        let newest = self.rollouts.without_bakes(&asked.service).next();
+        let newest = self.rollouts.of_service(&asked.service).next();
         let meant_rollout = newest.filter(|rollout| {
             rollout.is_live()
                 || (rollout.state == State::RolledBack
@@ -74,7 +74,7 @@ impl Registry {
 
             let finding = by_operator("rolled back", change);
             let warnings = &mut done.outcome.warnings;
-            warnings.push(format!("this ends the rollout of {}", target.service).into());
+            warnings.push(format!("this ends the {} of {}", rollout.noun(), target.service).into());
             warnings.extend(self.unjudged_warnings(&rollout));
 
             // Each canary that still has calls causes a warning. Without any, all were rolled back.
@@ -98,7 +98,7 @@ impl Registry {
         if !has_changed {
             return Vec::new();
         }
-        let Some(rollout) = self.rollouts.without_bakes(&target.service).next() else {
+        let Some(rollout) = self.rollouts.of_service(&target.service).next() else {
             return Vec::new();
         };
 
@@ -126,8 +126,22 @@ impl Registry {
     /// includes a switch to the group that has all calls before the first step.
     pub(crate) fn end_switched(&mut self, at: Position, asked: &Shift, done: &mut Done<Routed>) {
         for shift in &asked.shifts {
+            let has_changed = done
+                .outcome
+                .changes
+                .iter()
+                .any(|change| change.service == shift.service && change.changes_weights());
+            let live = self.rollouts.live(&shift.service);
+            if has_changed && live.is_some_and(|live| live.is_bake()) {
+                let warning = format!("this ends the bake of {} without a verdict", shift.service);
+                done.outcome.warnings.push(warning.into());
+            }
+            if !has_changed && matches!(shift.target, Target::Canary { .. }) {
+                continue;
+            }
+
             // A step back must not undo an operator's choice, even one that changed no weight.
-            let newest = self.rollouts.without_bakes(&shift.service).next();
+            let newest = self.rollouts.of_service(&shift.service).next();
             if let Some(shipped) = newest.filter(|rollout| rollout.can_step_back) {
                 let mut shipped = Rollout::clone(shipped);
                 shipped.can_step_back = false;
@@ -137,7 +151,12 @@ impl Registry {
             let Target::SwitchTo(group) = &shift.target else {
                 continue;
             };
-            let Some(live) = self.rollouts.live(&shift.service) else {
+            // A bake ends only if the weights change, so that a script can repeat its switch.
+            let Some(live) = self
+                .rollouts
+                .live(&shift.service)
+                .filter(|live| !live.is_bake())
+            else {
                 continue;
             };
 
@@ -159,7 +178,7 @@ impl Registry {
         for event in events {
             match event {
                 Event::ServiceEnded(service, _) => {
-                    self.interrupt_bake(at, service, "the service has ended", None);
+                    self.interrupt_bake(at, service, "the service has ended", &Change::default());
                     self.rollouts.drop_closed(service, 0);
                 }
                 Event::RouteChanged(change) => self.follow(at, change),
@@ -176,13 +195,8 @@ impl Registry {
         }
 
         let message = format!("{change} set {} to {}", change.service, shares(weights));
-        self.interrupt_bake(at, &change.service, &message, Some(change.at_ms));
 
-        let rollouts: Vec<_> = self
-            .rollouts
-            .without_bakes(&change.service)
-            .cloned()
-            .collect();
+        let rollouts: Vec<_> = self.rollouts.of_service(&change.service).cloned().collect();
         for (index, rollout) in rollouts.iter().enumerate() {
             // This command has already updated the rollout.
             if rollout.revision == at.revision() {
@@ -227,11 +241,7 @@ impl Registry {
             rollout.awaits_teardown = false;
             rollout.can_step_back = false;
 
-            if rollout.is_bake() {
-                rollout.state = State::Inconclusive;
-                let message = "the registry was restored from a snapshot";
-                rollout.finding = Finding::new(Cause::Restored, message);
-            } else if rollout.is_live() {
+            if rollout.is_live() {
                 let message = "the registry was restored from a snapshot. Check that this rollout \
                                is still wanted";
                 rollout.state = State::Paused;

@@ -13,7 +13,7 @@ use crate::model::event::Event;
 use crate::model::limits::OPEN_ROLLOUTS_MAX;
 use crate::model::notice::Verb;
 use crate::model::outcome::{Done, Outcome, Routed};
-use crate::model::rejection::{Rejection, RolloutRefusal};
+use crate::model::rejection::{DeployRefusal, Rejection, RolloutRefusal};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
 use crate::model::route::WHOLE;
@@ -28,7 +28,7 @@ impl Registry {
         let services = asked.canaries.iter().map(|canary| &canary.service);
         let names = unique(services, "canaries")?;
         asked.plan.check()?;
-        if asked.plan.keeps_weights {
+        if asked.plan.is_bake {
             return self.start_bake(at, asked);
         }
 
@@ -52,11 +52,7 @@ impl Registry {
             };
             let joinable = registry.joinable(&asked.canaries);
             if let Some(rollout) = joinable.filter(|rollout| !is_replaced(rollout)) {
-                return Ok(registry.no_change(at).map(|routed| Outcome::Rollout {
-                    rollout,
-                    joined: true,
-                    routed,
-                }));
+                return Ok(registry.join(at, rollout));
             }
 
             // A start can fail after it has rolled back other rollouts, so it works on a copy.
@@ -71,8 +67,8 @@ impl Registry {
     fn joinable(&self, asked: &[NewCanary]) -> Option<Arc<Rollout>> {
         let newest = self
             .rollouts
-            .without_bakes(&asked.first()?.service)
-            .next()?;
+            .of_service(&asked.first()?.service)
+            .find(|rollout| !rollout.is_bake())?;
         let is_included = |asked: &NewCanary| {
             newest.canary(&asked.service).is_some_and(|canary| {
                 let is_done = newest.state == State::Done && self.canary_weight(canary) == WHOLE;
@@ -100,6 +96,7 @@ impl Registry {
                 &Target::SwitchTo(canary.group.clone()),
                 change.retry,
             )?;
+            service.check_not_replaced(&canary.group, change)?;
         }
 
         let mut done = self.replace_rollouts(at, asked)?;
@@ -111,15 +108,6 @@ impl Registry {
             .map(|asked| self.new_canary(asked, change.at_ms))
             .collect::<Result<Vec<_>, _>>()?;
         canaries.sort_by(|left, right| left.service.cmp(&right.service));
-
-        for canary in &canaries {
-            self.interrupt_bake(
-                at,
-                &canary.service,
-                "a rollout has started",
-                Some(change.at_ms),
-            );
-        }
 
         let mut rollout = Rollout::new(at, canaries, asked);
         done.events.extend(self.note_state(at, &rollout, change));
@@ -167,7 +155,23 @@ impl Registry {
         asked: &StartRollout,
     ) -> Result<Done<Routed>, Rejection> {
         let mut done = self.no_change(at);
-        for NewCanary { service, .. } in &asked.canaries {
+        for NewCanary { service, group } in &asked.canaries {
+            if let Some(bake) = self.rollouts.live(service).filter(|live| live.is_bake())
+                && let Some(baked) = bake.canary(service)
+            {
+                if baked.group != *group && !asked.replace {
+                    let refusal = DeployRefusal::OtherCanary {
+                        service: service.clone(),
+                        canary: baked.group.clone(),
+                    };
+                    return Err(refusal.into());
+                }
+                // As with `canary --replace`, a release that was switched to isn't rolled back.
+                if baked.group == *group || bake.has_shipped {
+                    self.interrupt_bake(at, service, "replaced with a rollout", &asked.change);
+                }
+            }
+
             if !asked.replace
                 && let Some(canary) = self.live_canary(service)
             {
@@ -198,22 +202,7 @@ impl Registry {
             return Err(RolloutRefusal::HasAllCalls { service, group }.into());
         }
 
-        // With a newer control, the first step would give most calls of this group to a release
-        // that was never judged.
-        let release_number = |name| service.group(name).map(|group| group.release_number);
-        let newer = controls
-            .iter()
-            .find(|name| release_number(name) > release_number(&asked.group));
-        if let Some(newer) = newer
-            && route.weights.get(&asked.group) > 0
-        {
-            let refusal = RolloutRefusal::NewerControl {
-                service: asked.service.clone(),
-                group: asked.group.clone(),
-                newer: newer.clone(),
-            };
-            return Err(refusal.into());
-        }
+        service.check_no_newer_control(&asked.group)?;
 
         let canary = Canary {
             service: asked.service.clone(),

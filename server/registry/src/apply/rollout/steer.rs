@@ -87,7 +87,7 @@ impl Registry {
         service: &ServiceName,
         revision: Revision,
     ) -> Result<Arc<Rollout>, Rejection> {
-        let mut rollouts = self.rollouts.without_bakes(service);
+        let mut rollouts = self.rollouts.of_service(service);
         match rollouts.find(|rollout| rollout.id <= revision) {
             Some(rollout) => Ok(Arc::clone(rollout)),
             None if self.service(service).is_none() => Err(self.missing_route(service).into()),
@@ -123,6 +123,10 @@ impl Registry {
                 }
                 let state = rollout.running_state();
                 Ok(self.set_state(at, rollout, state, Finding::default(), change))
+            }
+            (Action::Promote, _) if rollout.is_live() && rollout.is_at_starting_share() => {
+                let finding = by_operator("promoted without a verdict", change);
+                Ok(self.set_state(at, rollout, State::Passed, finding, change))
             }
             (Action::Promote, _) if rollout.is_live() => {
                 self.promote(at, rollout, rollout.next_step(), change)

@@ -15,6 +15,7 @@ impl Rejection {
                 return why.next_step().into_iter().chain(choices.clone()).collect();
             }
 
+            Self::Deploy(refusal) => refusal.next_step(),
             Self::NothingToShareWith { service, group, .. } => {
                 NextStep::new(format!("To give {group} all calls"), Verb::Switch)
                     .service(service)
@@ -137,7 +138,7 @@ impl RolloutRefusal {
                 vec![NextStep::new("To list the rollouts", Verb::ListRollouts)]
             }
             Self::WrongState { next_step, .. } => vec![NextStep::clone(next_step)],
-            Self::NotReady(_) => Vec::new(),
+            Self::NotReady(_) | Self::ControlUnavailable => Vec::new(),
         }
     }
 }

@@ -75,7 +75,7 @@ pub enum RolloutRefusal {
         group: GroupName,
     },
     /// The canary of a bake has no weight.
-    #[error("group {group} of service {service} has no weight, so there is nothing to judge")]
+    #[error("{service} {group} receives no traffic, so there is nothing to bake")]
     HasNoCalls {
         /// The service.
         service: ServiceName,
@@ -83,12 +83,12 @@ pub enum RolloutRefusal {
         group: GroupName,
     },
     /// A bake names a service that a rollout judges.
-    #[error("a rollout judges service {0} now, so it needs no bake")]
+    #[error("a rollout is already analyzing {0}, so it needs no bake")]
     Judged(ServiceName),
     /// The canary shares the calls with a newer release.
     #[error(
-        "{newer} is a newer release of service {service}, and a rollout of {group} could give it \
-         more calls. Nothing was changed"
+        "{newer} is a newer release of service {service}, and stepping back from {group} \
+         would send it more traffic. Nothing was changed"
     )]
     NewerControl {
         /// The service.
@@ -119,6 +119,9 @@ pub enum RolloutRefusal {
     /// The rollout is not in the state that the command was decided for.
     #[error("the rollout has changed since this request was made. Nothing was changed")]
     Changed,
+    /// A release that has all traffic can't step back.
+    #[error("the previous release has no instances, or the service's fallback policy is `none`")]
+    ControlUnavailable,
     /// A group has too little ready capacity for the next step.
     #[error("{0}")]
     NotReady(String),
@@ -135,6 +138,7 @@ impl RolloutRefusal {
             | Self::HasAllCalls { .. }
             | Self::HasNoCalls { .. }
             | Self::Judged(_)
+            | Self::ControlUnavailable
             | Self::NewerControl { .. }
             | Self::WrongState { .. } => RefusalKind::Refused,
             Self::NoneOfService(_) | Self::Unknown(_) => RefusalKind::NotFound,

@@ -39,4 +39,6 @@ pub enum NotificationKind {
     TakenOver,
     /// A canary is worse than its control, but the rollout may not or cannot roll it back.
     CanaryWorse,
+    /// A bake has passed.
+    Passed,
 }

@@ -17,6 +17,9 @@ const TEARDOWN_DELAY_DAYS_MAX: u32 = 30;
 /// the control, so their latencies cannot be compared.
 const BAKE_SHARE_MAX: u32 = WHOLE / 2;
 
+/// How many intervals the shortest analysis window spans.
+const BAKE_INTERVALS_MIN: u32 = 12;
+
 /// How a rollout moves, and how it is judged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
@@ -50,9 +53,9 @@ pub struct Plan {
     pub allow_bypass: bool,
     /// The time from the end of the last step to the teardown of the controls. `None`: they stay.
     pub teardown_after_seconds: Option<u32>,
-    /// Whether the rollout only judges the share that the canary has, and never changes a weight.
-    /// When such a rollout starts, `steps` is replaced by that share, which may be all calls.
-    pub keeps_weights: bool,
+    /// Whether the rollout starts at the canary's current share and never goes above it. That share
+    /// becomes the last of the `steps`, may be 100%, and lasts for `bake_seconds`.
+    pub is_bake: bool,
 }
 
 /// What happens if a step has not passed in time.
@@ -95,7 +98,7 @@ impl Default for Plan {
             queries: Vec::new(),
             allow_bypass: false,
             teardown_after_seconds: None,
-            keeps_weights: false,
+            is_bake: false,
         }
     }
 }
@@ -115,10 +118,33 @@ impl Plan {
         bake.unwrap_or_default() as u32
     }
 
-    /// Whether the plan keeps the canary at a share that is too high for a comparison with its
-    /// control. The analysis then compares only the whole service with its baseline.
-    pub fn judges_only_service(&self) -> bool {
-        self.keeps_weights && self.share(0) > BAKE_SHARE_MAX
+    /// The plan for a bake that starts at `share`, with the lower steps left to step back through.
+    pub(crate) fn starting_at(&self, share: u32) -> Self {
+        let mut plan = self.clone();
+        plan.steps.retain(|step| *step < share);
+        plan.steps.push(share);
+
+        // The step time also caps the analysis interval, which a short bake needs to shrink.
+        if plan.bake_seconds < plan.step_seconds {
+            plan.step_seconds = (plan.bake_seconds / BAKE_INTERVALS_MIN).max(1);
+        }
+        plan
+    }
+
+    /// Whether passing a bake with this plan also satisfies a request for `requested`: the analysis
+    /// is the same, and lasts at least as long.
+    pub fn covers(&self, requested: &Self) -> bool {
+        self.bake_seconds >= requested.bake_seconds && self.has_same_signals(requested)
+    }
+
+    /// Whether both plans apply the same signals and thresholds.
+    pub(crate) fn has_same_signals(&self, other: &Self) -> bool {
+        self.thresholds == other.thresholds
+            && self.ignore == other.ignore
+            && self.counters == other.counters
+            && self.queries == other.queries
+            && self.if_no_data == other.if_no_data
+            && self.allow_bypass == other.allow_bypass
     }
 
     /// Checks the bounds.
@@ -126,10 +152,7 @@ impl Plan {
     /// # Errors
     /// The first field that breaks a rule.
     pub fn check(&self) -> Result<(), Invalid> {
-        // With `keeps_weights`, the start replaces the steps, so their values do not matter.
-        if !self.keeps_weights {
-            self.check_steps()?;
-        }
+        self.check_steps()?;
         self.check_pauses()?;
 
         if self.queries.len() > QUERIES_MAX {

@@ -96,6 +96,13 @@ impl Service {
             .filter_map(|(name, _)| Some(self.groups.get(name)?.created))
             .min();
 
+        // While traffic is split, the groups together may have more capacity than it needs.
+        let weights_before = change.before.iter().flat_map(|route| route.weights.iter());
+        let serving: u64 = weights_before
+            .map(|(name, _)| self.ready_capacity(name))
+            .sum();
+        let capacity_before = self.baseline.map_or(serving, |needed| needed.min(serving));
+
         let mut raised = RaisedGroups::default();
         for name in change.raised() {
             let Some(group) = self.groups.get_mut(name) else {
@@ -106,13 +113,17 @@ impl Service {
             // taken back in the meantime.
             let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
             let is_known_good = group.was_replaced && is_older;
-            let is_new = !group.had_weight || (group.was_undone && !is_known_good);
+            // A canary is always a new release, even under a name that was used before.
+            let is_new = change.kind == ChangeKind::Canary
+                || !group.had_weight
+                || (group.was_undone && !is_known_good);
             raised.has_new |= is_new;
             raised.undoes_rollback |= is_rollback && group.rolled_back_by.is_some();
 
             group.was_undone = false;
             if !is_rollback {
                 group.raise = Some(Arc::clone(change));
+                group.capacity_before_raise = capacity_before;
                 group.were_others_changed = false;
                 if is_new {
                     group.release_number = release_number;
@@ -124,7 +135,12 @@ impl Service {
 
     /// Records for each group that loses all its weight whether it was undone or replaced.
     fn note_emptied_groups(&mut self, change: &RouteChange, raised: &RaisedGroups) {
-        let takes_back = change.kind == ChangeKind::Rollback && !raised.undoes_rollback;
+        let takes_back = match change.kind {
+            ChangeKind::Rollback => !raised.undoes_rollback,
+            // Short of 100%, a canary only empties the canary that it replaces.
+            ChangeKind::Canary => change.after.weights.only().is_none(),
+            _ => false,
+        };
 
         for name in change.emptied() {
             let was_raised_last = self
@@ -134,6 +150,7 @@ impl Service {
             if let Some(group) = self.groups.get_mut(name) {
                 group.was_undone = takes_back || (was_raised_last && !raised.has_new);
                 group.was_replaced |= !group.was_undone;
+                group.idle_since = change.revision;
             }
         }
     }

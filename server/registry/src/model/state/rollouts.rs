@@ -36,7 +36,7 @@ impl Rollouts {
     }
 
     /// The rollouts and the bakes of a service, newest first.
-    pub fn with_bakes(
+    pub fn of_service(
         &self,
         service: &ServiceName,
     ) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
@@ -44,25 +44,16 @@ impl Rollouts {
         ids.rev().filter_map(|id| self.get(*id))
     }
 
-    /// The rollouts of a service that change its weights, newest first.
-    pub fn without_bakes(
-        &self,
-        service: &ServiceName,
-    ) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
-        self.with_bakes(service)
-            .filter(|rollout| !rollout.is_bake())
-    }
-
     /// The rollout or the bake that judges a service now.
     pub fn judged(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
-        self.with_bakes(service)
+        self.of_service(service)
             .next()
             .filter(|rollout| rollout.is_judged())
     }
 
-    /// The live rollout of a service.
+    /// The live rollout or bake of a service.
     pub fn live(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
-        self.without_bakes(service)
+        self.of_service(service)
             .next()
             .filter(|rollout| rollout.is_live())
     }
@@ -87,7 +78,7 @@ impl Rollouts {
     /// Drops the closed rollouts of a service, except for the newest `keep`.
     pub(crate) fn drop_closed(&mut self, service: &ServiceName, keep: usize) {
         let closed = self
-            .with_bakes(service)
+            .of_service(service)
             .filter(|rollout| !rollout.is_open());
         let ids: Vec<Revision> = closed.skip(keep).map(|rollout| rollout.id).collect();
         for id in ids {

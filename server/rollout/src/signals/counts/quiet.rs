@@ -9,11 +9,11 @@ use crate::signals::count::Totals;
 use crate::statistics::tally::Tally;
 
 /// A step is quiet if the canary cannot expect so many calls in its time, and has not had them yet.
-const QUIET_CALLS: f64 = 2_000.0;
+pub(crate) const QUIET_CALLS: f64 = 2_000.0;
 
 /// The calls that the canary needs. A release that fails 30% of its calls passes that many without
 /// a failure only once in 40,000 times.
-const CALLS_MIN: f64 = 30.0;
+pub(crate) const CALLS_MIN: f64 = 30.0;
 
 /// The bake waits while the canary's rate is more than this above the control's, and an equal
 /// release would look so bad with a probability below [`CHANCE`]. That is no proof, but a wait

@@ -109,6 +109,7 @@ impl Catalog {
         self.apply(&Command::Teardown(Teardown {
             service: Catalog::name(),
             group: GroupName::parse(group).expect("a name"),
+            predecessors: false,
             end_streams_after_ms: 0,
             expected: None,
             change: change(),

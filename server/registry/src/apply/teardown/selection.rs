@@ -1,0 +1,64 @@
+//! Decides which groups a teardown removes.
+
+use crate::apply::shift::unknown_group;
+use crate::model::command::Teardown;
+use crate::model::name::GroupName;
+use crate::model::notice::{NextStep, Notice, Verb};
+use crate::model::rejection::{DeployRefusal, Rejection};
+use crate::model::route::WHOLE;
+use crate::model::service::Service;
+
+#[derive(Default)]
+pub(super) struct Selection {
+    pub(super) groups: Vec<GroupName>,
+    /// One for each predecessor that is skipped.
+    pub(super) warnings: Vec<Notice>,
+}
+
+pub(super) fn check_named_group(service: &Service, request: &Teardown) -> Result<(), Rejection> {
+    let group = &request.group;
+    if service.group(group).is_none() {
+        return Err(unknown_group(service, group));
+    }
+    if group.is_remote() {
+        return Err(Rejection::GroupRemote(group.clone()));
+    }
+
+    let weight = service.weight(group);
+    if request.predecessors && weight < WHOLE {
+        let refusal = DeployRefusal::NotSwitched {
+            service: request.service.clone(),
+            group: group.clone(),
+            weight,
+        };
+        return Err(refusal.into());
+    }
+    Ok(())
+}
+
+pub(super) fn select(service: &Service, request: &Teardown) -> Selection {
+    let mut selection = Selection::default();
+    if !request.predecessors {
+        selection.groups.push(request.group.clone());
+        return selection;
+    }
+
+    for group in service.predecessors(&request.group) {
+        // A group that never had weight was registered anew after its namesake was removed.
+        let may_be_new = !group.had_weight || service.may_run_new_build(group);
+        if group.retiring || !may_be_new {
+            selection.groups.push(group.name.clone());
+            continue;
+        }
+
+        let text = format!(
+            "skipping {}: it has a process that started after the switch and may be a new build",
+            group.name
+        );
+        let teardown = NextStep::new("To remove it anyway", Verb::Teardown)
+            .service(service.name())
+            .target(&group.name);
+        selection.warnings.push(Notice::new(text, teardown));
+    }
+    selection
+}

@@ -1,0 +1,91 @@
+//! Keeps a deploy script from getting ahead of its bakes, or from redeploying an old release.
+//!
+//! A release's *deploy* begins when its weight rises from 0. Bakes and rollouts from before then
+//! may have been of another build with the same name.
+
+use std::sync::Arc;
+
+use crate::model::command::Change;
+use crate::model::history::ChangeKind;
+use crate::model::name::GroupName;
+use crate::model::rejection::DeployRefusal;
+use crate::model::rollout::{Rollout, State};
+use crate::model::service::{NewRoute, Service};
+use crate::model::state::Registry;
+
+impl Registry {
+    /// The latest bake or rollout in a release's current deploy.
+    pub(crate) fn latest_analysis(
+        &self,
+        service: &Service,
+        group: &GroupName,
+    ) -> Option<&Arc<Rollout>> {
+        let began = service.group(group)?.raise.as_ref()?.revision;
+        self.rollouts.of_service(service.name()).find(|rollout| {
+            let canary = rollout.canary(service.name());
+            canary.is_some_and(|canary| canary.group == *group)
+                && rollout.id.max(rollout.route_revision) >= began
+        })
+    }
+
+    /// A release's latest bake, if it's still running or ended without passing.
+    pub fn unpassed_bake(&self, service: &Service, group: &GroupName) -> Option<&Arc<Rollout>> {
+        self.latest_analysis(service, group).filter(|latest| {
+            latest.is_bake()
+                && !matches!(
+                    latest.state,
+                    State::Passed | State::NotAnalyzed | State::Done
+                )
+        })
+    }
+
+    /// Rejects a route that sends more traffic to a release whose latest bake hasn't passed.
+    pub(crate) fn check_bake_passed(
+        &self,
+        service: &Service,
+        new: &NewRoute,
+        change: &Change,
+    ) -> Result<(), DeployRefusal> {
+        if change.force {
+            return Ok(());
+        }
+
+        for (group, weight) in new.route.weights.iter() {
+            let before = service.weight(group);
+            let starts_over = before == 0 && (change.retry || new.kind == ChangeKind::Canary);
+            // Moving traffic away from a newer release must always be possible.
+            let is_return = service.newer_active_release(group).is_some();
+            if weight <= before || starts_over || is_return {
+                continue;
+            }
+
+            if let Some(bake) = self.unpassed_bake(service, group) {
+                return Err(DeployRefusal::BakeNotPassed {
+                    service: service.name().clone(),
+                    group: group.clone(),
+                    state: bake.state,
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Service {
+    /// Rejects a deploy of a release that was already replaced, which is what a stale job attempts.
+    pub(crate) fn check_not_replaced(
+        &self,
+        name: &GroupName,
+        change: &Change,
+    ) -> Result<(), DeployRefusal> {
+        match self.group(name) {
+            Some(group) if !change.retry && self.runs_replaced_release(group) => {
+                Err(DeployRefusal::AlreadyReplaced {
+                    service: self.name().clone(),
+                    group: name.clone(),
+                })
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Rejections that keep the steps of a deploy script in order.
+
+use thiserror::Error;
+
+use crate::model::name::{GroupName, ServiceName};
+use crate::model::notice::{NextStep, Verb};
+use crate::model::rejection::percent;
+use crate::model::rollout::State;
+
+/// Why a step of a deploy is rejected.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum DeployRefusal {
+    /// Another release is in the middle of its deploy.
+    #[error("the deploy of {service} {canary} hasn't finished. Nothing was changed")]
+    OtherCanary {
+        /// The service.
+        service: ServiceName,
+        /// The other release.
+        canary: GroupName,
+    },
+    /// The release was replaced, and hasn't been reinstalled since.
+    #[error(
+        "{service} {group} was already replaced and is still running its original processes, so \
+         this job may be out of date. Nothing was changed"
+    )]
+    AlreadyReplaced {
+        /// The service.
+        service: ServiceName,
+        /// The replaced release.
+        group: GroupName,
+    },
+    /// A shift would send more traffic to a release whose latest bake hasn't passed.
+    #[error("{service} {group} hasn't passed its latest bake ({state}). Nothing was changed")]
+    BakeNotPassed {
+        /// The service.
+        service: ServiceName,
+        /// The release.
+        group: GroupName,
+        /// The state of the bake.
+        state: State,
+    },
+    /// A teardown names a release that a running bake needs.
+    #[error(
+        "{service} {canary} is still being baked ({state}) and may need to roll back. Nothing was \
+         changed"
+    )]
+    Baking {
+        /// The service.
+        service: ServiceName,
+        /// The release being baked.
+        canary: GroupName,
+        /// The state of the bake.
+        state: State,
+    },
+    /// A release's predecessors can't be torn down until it has all traffic.
+    #[error(
+        "{service} {group} receives {}% of traffic, and needs 100% before the releases it replaced \
+         can be torn down",
+        percent(*weight)
+    )]
+    NotSwitched {
+        /// The service.
+        service: ServiceName,
+        /// The release.
+        group: GroupName,
+        /// Its share, in parts per 10,000.
+        weight: u32,
+    },
+}
+
+impl DeployRefusal {
+    pub(super) fn next_step(&self) -> NextStep {
+        match self {
+            Self::OtherCanary { service, .. } | Self::NotSwitched { service, .. } => {
+                NextStep::new("To see the current weights", Verb::Status).service(service)
+            }
+            Self::AlreadyReplaced { service, .. } => {
+                NextStep::new("To see what replaced it", Verb::History).service(service)
+            }
+            Self::BakeNotPassed { service, group, .. }
+            | Self::Baking {
+                service,
+                canary: group,
+                ..
+            } => NextStep::new("To get a verdict", Verb::Bake)
+                .service(service)
+                .target(group),
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Tells a replaced release from a new build that reuses its name.
+//!
+//! The registry can't distinguish a restart from a new build, so each question here takes the
+//! cautious side: one original process makes a redeploy suspect, and one new process makes an
+//! automatic teardown unsafe.
+
+use crate::model::group::{Group, GroupState};
+use crate::model::instance::Status;
+use crate::model::name::GroupName;
+use crate::model::service::Service;
+
+impl Service {
+    /// Whether a group was replaced, and still runs a process from when it served traffic.
+    pub(crate) fn runs_replaced_release(&self, group: &Group) -> bool {
+        // A killed process stays registered as SUSPECT for a while, alongside its successor.
+        self.group_state(&group.name) == Some(GroupState::Standby)
+            && self.instances().any(|instance| {
+                *instance.group() == group.name
+                    && instance.address_since() < group.idle_since
+                    && matches!(instance.status(), Status::Ready | Status::Starting)
+            })
+    }
+
+    /// Whether a self-registered process has started in a group since it lost its traffic. Pods
+    /// don't count, because a teardown doesn't stop them.
+    pub fn may_run_new_build(&self, group: &Group) -> bool {
+        self.leased_instances().any(|instance| {
+            *instance.group() == group.name && instance.address_since() > group.idle_since
+        })
+    }
+
+    /// The older releases that `successor` took its traffic from and that still exist.
+    pub(crate) fn predecessors<'a>(
+        &'a self,
+        successor: &'a GroupName,
+    ) -> impl Iterator<Item = &'a Group> {
+        self.replaced_by(successor)
+            .filter_map(|name| self.group(name))
+            .filter(|group| group.release_number <= self.release_number(successor))
+    }
+
+    /// A group that has weight and is a newer release than `group`.
+    pub(crate) fn newer_active_release(&self, group: &GroupName) -> Option<&GroupName> {
+        let mut weighted = self.route()?.weights.iter().map(|(name, _)| name);
+        weighted.find(|name| self.release_number(name) > self.release_number(group))
+    }
+
+    fn release_number(&self, group: &GroupName) -> u64 {
+        self.group(group).map_or(0, |group| group.release_number)
+    }
+}

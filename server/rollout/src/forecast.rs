@@ -1,0 +1,176 @@
+//! Tells an operator up front what a bake can show at the service's current traffic.
+
+use trimtab_load::history::History;
+use trimtab_load::summary::Summary;
+use trimtab_registry::rollout::{Canary, IfNoData, Rollout};
+use trimtab_registry::service::Service;
+use trimtab_registry::state::Registry;
+
+use crate::health;
+use crate::judge::Judge;
+use crate::signals::counts::quiet;
+use crate::step::{self, SETTLING, Step};
+
+/// The number of recent minutes over which the request rate is averaged.
+const RATE_MINUTES: usize = 5;
+
+/// The ratio of per-instance loads above which load alone may make the canary look slower.
+const LOAD_RATIO_MAX: f64 = 1.25;
+
+/// What to expect from a bake. The texts are for people, and have no final period.
+#[derive(Debug, Default)]
+pub struct Forecast {
+    /// How much the bake can show, and what would show more.
+    pub summary: String,
+    /// Problems that would keep this bake or a later one from passing or rolling back.
+    pub warnings: Vec<String>,
+}
+
+/// The traffic that a bake can expect.
+struct Traffic {
+    /// Requests per second to the whole service.
+    rate: f64,
+    /// The canary's share, from 0 to 1.
+    share: f64,
+    seconds: f64,
+}
+
+impl Forecast {
+    /// Forecasts a running bake. The result is empty for any other rollout.
+    pub fn new(registry: &Registry, bake: &Rollout, history: &History, now_ms: u64) -> Self {
+        let [canary] = bake.canaries.as_slice() else {
+            return Self::default();
+        };
+        let Some(service) = registry.service(&canary.service) else {
+            return Self::default();
+        };
+        if !bake.is_live() || !bake.is_at_starting_share() {
+            return Self::default();
+        }
+
+        let step = Step::new(&bake.plan, bake.step.unwrap_or_default());
+        let traffic = Traffic {
+            rate: request_rate(history, canary, now_ms),
+            share: step.part(),
+            seconds: bake.plan.bake_seconds.into(),
+        };
+
+        let mut warnings = Vec::new();
+        if !Judge::new(bake, history).has_baseline() {
+            warnings.extend(missing_baseline(bake, &step, &traffic));
+        }
+        if !step.relies_on_baseline {
+            warnings.extend(uneven_load(service, canary, traffic.share));
+        }
+        if let Err(rejection) = registry.check_roll_back(bake) {
+            warnings.push(format!("this bake can't roll back: {rejection}"));
+        }
+
+        Self {
+            summary: traffic.summarize(canary, &step),
+            warnings,
+        }
+    }
+}
+
+impl Traffic {
+    fn summarize(&self, canary: &Canary, step: &Step) -> String {
+        let Canary { service, group, .. } = canary;
+        if self.rate == 0.0 {
+            return format!(
+                "no recent traffic to {service} is on record. A verdict needs at least {} requests \
+                 to {group}",
+                quiet::CALLS_MIN
+            );
+        }
+
+        let canary_rate = self.rate * self.share;
+        let requests = canary_rate * self.seconds;
+        let expected = format!(
+            "at {:.1} req/s, {group} will receive about {requests:.0} requests",
+            self.rate
+        );
+        if requests < quiet::CALLS_MIN {
+            return format!(
+                "{expected}. A verdict needs {}, which will take about {}",
+                quiet::CALLS_MIN,
+                minutes(quiet::CALLS_MIN / canary_rate)
+            );
+        }
+        if step.relies_on_baseline {
+            return format!(
+                "{expected}. Above 50%, a bake looks for large regressions: by default, twice the \
+                 baseline's error rate or three times its latency"
+            );
+        }
+        if requests >= quiet::QUIET_CALLS {
+            return format!("{expected}, which is enough for a full comparison");
+        }
+
+        // By the rule of three, n requests without an error only show a rate below 3/n.
+        let mut summary = format!(
+            "{expected}, so an error rate of {:.1}% could go unnoticed. A full comparison needs \
+             --for {}",
+            100.0 * 3.0 / requests,
+            minutes(quiet::QUIET_CALLS / canary_rate)
+        );
+        let percent = (100.0 * self.share * quiet::QUIET_CALLS / requests).ceil();
+        if percent <= 50.0 {
+            summary += &format!(" or a share of {percent}%");
+        }
+        summary
+    }
+}
+
+fn request_rate(history: &History, canary: &Canary, now_ms: u64) -> f64 {
+    let mut groups = canary.controls.clone();
+    groups.push(canary.group.clone());
+
+    let minutes = history.minutes(canary.service.as_str(), &groups, now_ms);
+    let recent: Summary = minutes.into_iter().take(RATE_MINUTES).sum();
+    recent.failures.calls as f64 / recent.seconds.max(1.0)
+}
+
+/// Warns about a missing baseline, unless this bake will record one from the control's traffic.
+fn missing_baseline(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<String> {
+    if step.relies_on_baseline {
+        let consequence = match bake.plan.if_no_data {
+            IfNoData::Hold => "will be held",
+            IfNoData::Continue => "may only detect an outage or restarts",
+        };
+        return Some(format!("there is no baseline, so this bake {consequence}"));
+    }
+
+    let problem = "there is no baseline yet, and a bake after the switch needs one";
+    let control_rate = traffic.rate * (1.0 - traffic.share);
+    if control_rate == 0.0 {
+        return Some(format!(
+            "{problem}. This bake records it if there is enough traffic"
+        ));
+    }
+
+    let shortest = step::interval(&bake.plan) * SETTLING;
+    let needed = shortest.as_secs_f64().max(health::CALLS_MIN / control_rate);
+    (needed > traffic.seconds)
+        .then(|| format!("{problem}. Recording it takes --for {}", minutes(needed)))
+}
+
+fn uneven_load(service: &Service, canary: &Canary, share: f64) -> Option<String> {
+    let own = service.capacity_of(std::slice::from_ref(&canary.group)) as f64;
+    let control = service.capacity_of(&canary.controls) as f64;
+    let ratio = (share / own) / ((1.0 - share) / control);
+
+    (own > 0.0 && ratio > LOAD_RATIO_MAX).then(|| {
+        format!(
+            "each instance of {} has {ratio:.1} times the load of one of {}, which can make it look \
+             slower. Start more instances or lower its share",
+            canary.group,
+            canary.control_names()
+        )
+    })
+}
+
+/// Formats a duration as a value for `--for`, rounded up to whole minutes.
+fn minutes(seconds: f64) -> String {
+    format!("{}m", (seconds / 60.0).ceil())
+}
