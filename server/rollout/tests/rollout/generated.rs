@@ -8,6 +8,7 @@
 
 mod examples;
 mod outcome;
+mod script;
 mod service;
 mod traffic;
 
@@ -16,9 +17,11 @@ use std::ops::Range;
 
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_load::summary::median;
+use trimtab_registry::rollout::Plan;
 
-use self::outcome::{Outcome, run};
+use self::outcome::{Outcome, run_plan};
 use self::service::{Effect, Fault, Place, Service};
+use crate::registry::bake_for;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/judge.md");
 const HEAD: &str =
@@ -113,10 +116,10 @@ impl Rollout {
     }
 }
 
-fn run_all(seeds: Range<u64>) -> Vec<Rollout> {
+fn run_all(seeds: Range<u64>, plan: &Plan) -> Vec<Rollout> {
     let run_seed = |seed| {
         let service = Service::draw(seed);
-        let outcome = run(&service, seed);
+        let outcome = run_plan(&service, seed, plan.clone());
         Rollout {
             seed,
             service,
@@ -161,12 +164,19 @@ impl Measure {
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
 fn table_in_the_docs_is_that_of_the_generated_services() {
-    let table = table(&run_all(SEEDS_OF_THE_DOCS));
+    let rollouts = run_all(SEEDS_OF_THE_DOCS, &Plan::default());
+    let scripts = run_all(SEEDS_OF_THE_DOCS, &bake_for(600));
 
+    compare_with_docs(HEAD, &table(&rollouts));
+    compare_with_docs(script::HEAD, &script::table(&rollouts, &scripts));
+    assert!(script::harmful_moves(&scripts) <= script::harmful_moves(&rollouts));
+}
+
+fn compare_with_docs(head: &str, table: &str) {
     let page = fs::read_to_string(PAGE).unwrap();
-    let (printed, _) = page.split_once(HEAD).unwrap().1.split_once("\n\n").unwrap();
+    let (printed, _) = page.split_once(head).unwrap().1.split_once("\n\n").unwrap();
     if std::env::var_os("TRIMTAB_BLESS").is_some() {
-        fs::write(PAGE, page.replace(printed, &table)).unwrap();
+        fs::write(PAGE, page.replace(printed, table)).unwrap();
     } else {
         assert_eq!(printed, table);
     }
@@ -177,15 +187,18 @@ fn table_in_the_docs_is_that_of_the_generated_services() {
 fn print_each_rollout() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first = number("TRIMTAB_SIM_FIRST", 0);
-    let rollouts = run_all(first..first + number("TRIMTAB_SIM_SEEDS", 100));
+    let seeds = first..first + number("TRIMTAB_SIM_SEEDS", 100);
+    let rollouts = run_all(seeds.clone(), &Plan::default());
+    let scripts = run_all(seeds, &bake_for(600));
 
     for Rollout {
         seed,
         service,
         outcome,
-    } in &rollouts
+    } in rollouts.iter().chain(&scripts)
     {
         println!("{seed} {service:.3?} {outcome:?}");
     }
     println!("{HEAD}{}", table(&rollouts));
+    println!("\n{}{}", script::HEAD, script::table(&rollouts, &scripts));
 }

@@ -14,6 +14,7 @@ mod bake;
 mod cases;
 mod decisions;
 mod dependencies;
+mod deploys;
 mod evidence;
 mod generated;
 mod leader;

@@ -6,11 +6,11 @@ use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
-use trimtab_registry::command::{Command, MoveRollout};
+use trimtab_registry::command::{Change, Command, MoveRollout};
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
 use trimtab_rollout::Judge;
 
-use crate::registry::Log;
+use crate::registry::{Log, canary, switch_to};
 
 const INTERVAL_MS: u64 = 5_000;
 
@@ -19,6 +19,8 @@ pub(crate) struct Run {
     pub(crate) log: Log,
     pub(crate) judge: Judge,
     end: End,
+    started_at_ms: u64,
+    history: History,
 }
 
 /// The time of an interval, and the share of the canary in it.
@@ -53,6 +55,7 @@ pub(crate) struct End {
 
 impl Run {
     /// Starts a rollout after so many `seconds` in which `calls` has made the calls of v1.
+    /// With a bake's plan it runs the README's deploy script, with that plan as the first bake.
     pub(crate) fn start(
         mut log: Log,
         plan: Plan,
@@ -107,6 +110,9 @@ impl Run {
             log.now_ms += INTERVAL_MS;
             history.add(log.now_ms, &poll(&sum));
         }
+        if plan.is_bake {
+            log.shift("s", canary("v2", 25, false));
+        }
         log.start(plan);
         let rollout = log.rollout();
         let end = End {
@@ -120,7 +126,13 @@ impl Run {
             first_hold: None,
         };
         let judge = Judge::new(&rollout, &history);
-        Run { log, judge, end }
+        Run {
+            log,
+            judge,
+            end,
+            started_at_ms: rollout.started_at_ms,
+            history,
+        }
     }
 
     /// Replaces the judge with that of a new leader, which knows only the checkpoint.
@@ -133,7 +145,7 @@ impl Run {
     /// The next interval.
     pub(crate) fn moment(&self) -> Moment {
         let rollout = self.log.rollout();
-        let minute = (self.log.now_ms - rollout.started_at_ms) as f64 / 60e3;
+        let minute = (self.log.now_ms - self.started_at_ms) as f64 / 60e3;
         let share = f64::from(self.log.registry.canary_weight(&rollout.canaries[0])) / 1e4;
         let at_share_for = (self.log.now_ms - rollout.step_started_at_ms) as f64 / 60e3;
         let before = self
@@ -172,6 +184,8 @@ impl Run {
             checkpoint: self.judge.checkpoint().encode_to_vec().into(),
             at_ms: log.now_ms,
         }));
+        self.continue_script();
+
         let (rollout, now) = (self.log.rollout(), self.moment());
         self.judge.follow(&rollout);
         let (end, share) = (&mut self.end, (now.share * 100.0).round() as u32);
@@ -186,6 +200,27 @@ impl Run {
         end.shares.push(share);
         end.shares.dedup();
         end.shipped_at = end.shipped_at.or((share == 100).then_some(now.minute));
+    }
+
+    /// Switches and bakes again after the first bake, unless a hold has ended the script.
+    fn continue_script(&mut self) {
+        let bake = self.log.rollout();
+        if bake.state != State::Passed || bake.has_all_traffic() || self.end.held_at.is_some() {
+            return;
+        }
+
+        if self
+            .log
+            .try_shift("s", switch_to("v2"), Change::default())
+            .is_ok()
+        {
+            self.log.start(Plan {
+                bake_seconds: 1_800,
+                steps: Plan::default().steps,
+                ..bake.plan.clone()
+            });
+            self.judge = Judge::new(&self.log.rollout(), &self.history);
+        }
     }
 
     /// What the rollout has done so far.

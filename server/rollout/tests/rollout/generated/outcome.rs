@@ -12,6 +12,7 @@ const MINUTES: f64 = 60.0;
 
 #[derive(Debug)]
 pub(crate) struct Outcome {
+    pub(crate) is_script: bool,
     pub(crate) end: End,
     /// The minute of a move back that clearly raised the harm, and that was not undone in time.
     pub(crate) harmful_move: Option<f64>,
@@ -28,10 +29,14 @@ struct Mistake {
 }
 
 pub(crate) fn run(service: &Service, seed: u64) -> Outcome {
+    run_plan(service, seed, Plan::default())
+}
+
+pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
     let mut traffic = Traffic::new(service, seed);
     let plan = Plan {
         if_no_data: service.if_no_data,
-        ..Plan::default()
+        ..plan
     };
     let log = Log::new(&["s"], service.instances);
     let mut run = Run::start(log, plan, 60 * service.minutes_before, |log, at| {
@@ -41,6 +46,7 @@ pub(crate) fn run(service: &Service, seed: u64) -> Outcome {
     let minutes_to_undo = (300.0 / service.calls_per_second / 60.0).max(5.0);
     let mut mistakes: Vec<Mistake> = Vec::new();
     let mut outcome = Outcome {
+        is_script: run.log.rollout().is_bake(),
         end: run.end(),
         harmful_move: None,
         avoidable_harm: 0.0,
