@@ -65,6 +65,8 @@ const ROWS: &[Row] = {
         Row("fails 30% or more from the start: harmed calls", |rollout| rollout.fails(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
         Row("fails 2% to 30% from the start: ships", |rollout| rollout.fails(0.02..0.3), Part(Outcome::has_shipped)),
         Row("slow from the start, also in bursts: ships", Rollout::is_slow, Part(Outcome::has_shipped)),
+        Row("slow from the start, only in bursts: ships", Rollout::is_slow_in_bursts, Part(Outcome::has_shipped)),
+        Row("overloads a shared dependency: ends with all calls", Rollout::overloads_dependency, Part(|outcome| outcome.end.shares.last() == Some(&100))),
         Row("its fault begins later: ends with all calls", Rollout::breaks_later, Part(|outcome| outcome.end.shares.last() == Some(&100))),
         Row("the control breaks: ships", Rollout::has_broken_control, Part(Outcome::has_shipped)),
     ]
@@ -109,6 +111,14 @@ impl Rollout {
     fn is_slow(&self) -> bool {
         self.first_fault()
             .is_some_and(|fault| matches!(fault.effect, Effect::Slowness(_)))
+    }
+
+    fn is_slow_in_bursts(&self) -> bool {
+        self.is_slow() && self.first_fault().is_some_and(|fault| fault.seconds < 60.0)
+    }
+
+    fn overloads_dependency(&self) -> bool {
+        matches!(self.place(), Some(Place::Dependency { from_share }) if from_share > 0.0)
     }
 
     fn breaks_later(&self) -> bool {

@@ -25,6 +25,7 @@ fn service(calls_per_second: f64) -> Service {
         fault: None,
         minutes_before: 60,
         if_no_data: IfNoData::Hold,
+        slow_requests: 0.0,
     }
 }
 

@@ -34,6 +34,8 @@ pub(crate) struct Service {
     /// For how long the registry has known its calls.
     pub(crate) minutes_before: u64,
     pub(crate) if_no_data: IfNoData,
+    /// The fraction of successful requests that normally take seconds instead of milliseconds.
+    pub(crate) slow_requests: f64,
 }
 
 /// When the number of instances follows the load. The new release never gets smaller than at first.
@@ -112,6 +114,7 @@ impl Service {
             } else {
                 IfNoData::Continue
             },
+            slow_requests: f64::from(random.random_bool(0.1)) * random.random_range(0.01..0.1),
         }
     }
 

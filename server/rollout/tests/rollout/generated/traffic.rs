@@ -25,6 +25,9 @@ const SLOW_HARM: f64 = 0.1;
 /// That saves time, and makes the latency of a busy service noisier than it would be.
 const DRAWS_MAX: u64 = 16;
 
+/// The median latency of a service's slow requests.
+const SLOW_MEDIAN_MS: f64 = 3_000.0;
+
 /// As in Kubernetes, the autoscaler removes instances after five minutes. New ones need two.
 const SCALE_DOWN_INTERVALS: usize = 60;
 const SCALE_UP_INTERVALS: usize = 24;
@@ -47,6 +50,9 @@ struct Release {
     /// The open streams, by the interval in which they end.
     streams: BTreeMap<i64, Vec<(Instance, Row)>>,
     open_streams: u64,
+    /// Other in-flight requests, by the interval in which they complete. They stay with this
+    /// release when traffic shifts.
+    requests: BTreeMap<i64, Vec<(Instance, Row)>>,
 }
 
 struct Machine {
@@ -74,6 +80,7 @@ impl<'a> Traffic<'a> {
             needed: VecDeque::from([service.instances; SCALE_DOWN_INTERVALS]),
             streams: BTreeMap::new(),
             open_streams: 0,
+            requests: BTreeMap::new(),
         });
         for warm in &mut releases[0].machines {
             warm.calls = 10_000;
@@ -189,11 +196,12 @@ impl<'a> Traffic<'a> {
                             60.0 * self.service.stream_minutes * self.random.random_range(0.8..1.2);
                         self.releases[side].open_stream(instance, row, now, seconds);
                     } else {
-                        count(&mut load, instance, "GET /items", row);
+                        let offset = self.random.random_range(0.0..INTERVAL_SECONDS);
+                        self.releases[side].send(instance, row, now, offset);
                     }
                 }
             }
-            self.releases[side].report_streams(&mut load, now);
+            self.releases[side].report(&mut load, now);
         }
         load
     }
@@ -216,25 +224,30 @@ impl<'a> Traffic<'a> {
         let behaviour = self.behaviour(release, machine, at, is_active);
         let [heavy, others] = self.parts(release, at.share);
         let served = (1.0 - behaviour.fails) * (1.0 - behaviour.not_found);
+        let ok = served * (1.0 - self.service.redirects);
+        let slow = self.service.slow_requests;
+        let not_found = (1.0 - behaviour.fails) * behaviour.not_found;
         let statuses = [
-            (Status::OK, served * (1.0 - self.service.redirects)),
-            (Status::http(302), served * self.service.redirects),
+            (Status::OK, ok * (1.0 - slow), MEDIAN_MS),
+            (Status::OK, ok * slow, SLOW_MEDIAN_MS),
             (
-                Status::http(404),
-                (1.0 - behaviour.fails) * behaviour.not_found,
+                Status::http(302),
+                served * self.service.redirects,
+                MEDIAN_MS,
             ),
-            (Status::http(500), behaviour.fails),
+            (Status::http(404), not_found, MEDIAN_MS),
+            (Status::http(500), behaviour.fails, MEDIAN_MS),
         ];
 
         let machine = &mut self.releases[side].machines[machine];
         let mut rows = Vec::new();
-        for (status, part) in statuses {
+        for (status, part, median_ms) in statuses {
             let mut left = poisson(&mut self.random, expected * part);
             let batch = left.div_ceil(DRAWS_MAX);
             while left > 0 {
                 let fails_cold = Some(machine.calls) < self.service.cold_failures;
                 let calls = if fails_cold { 1 } else { batch.min(left) };
-                let ms = MEDIAN_MS
+                let ms = median_ms
                     * behaviour.slowness
                     * machine.coldness(self.service)
                     * (0.5 * normal(&mut self.random)).exp();
@@ -312,6 +325,16 @@ impl<'a> Traffic<'a> {
 }
 
 impl Release {
+    /// Starts the requests in `row`, `offset` seconds into the interval `now`.
+    fn send(&mut self, instance: &Instance, row: Row, now: i64, offset: f64) {
+        let seconds = row.sums.micros as f64 / 1e6 / row.sums.calls as f64;
+        let end = now + ((offset + seconds) / INTERVAL_SECONDS) as i64;
+        self.requests
+            .entry(end)
+            .or_default()
+            .push((instance.clone(), row));
+    }
+
     fn open_stream(&mut self, instance: &Instance, mut row: Row, now: i64, seconds: f64) {
         row.sums.body_micros = row.sums.calls * (1e6 * seconds) as u64;
         self.open_streams += row.sums.calls;
@@ -322,8 +345,11 @@ impl Release {
             .push((instance.clone(), row));
     }
 
-    /// A caller reports a stream as a call when it ends, and as a call in flight until then.
-    fn report_streams(&mut self, load: &mut ServiceLoad, now: i64) {
+    /// Reports the requests and streams that complete in this interval, and the time in flight.
+    fn report(&mut self, load: &mut ServiceLoad, now: i64) {
+        for (instance, row) in self.requests.remove(&now).unwrap_or_default() {
+            count(load, &instance, "GET /items", row);
+        }
         for (instance, row) in self.streams.remove(&now).unwrap_or_default() {
             self.open_streams -= row.sums.calls;
             count(load, &instance, "GET /events", row);
