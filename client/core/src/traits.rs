@@ -28,6 +28,8 @@ pub struct Traits {
     pub names: Vec<String>,
     /// Whether `names` has all its fields. That is not known if the body is compressed or long.
     pub knows_fields: bool,
+    /// Whether the body contains a JSON array of objects with at least one item, and no `errors`.
+    pub has_items: bool,
     /// Whether at least the start of the body was read.
     pub was_read: bool,
     /// Whether the headers say that the body is compressed.

@@ -90,6 +90,9 @@ impl Reader {
 
                 if format == Format::Json {
                     add_keys(&mut traits, &self.start);
+                    // GraphQL and JSON:API send errors as a list. A release may stop sending those.
+                    traits.has_items = has_items(&self.start)
+                        && !traits.names.iter().any(|name| name == "field errors");
                     traits.knows_fields = is_whole;
                 }
             }
@@ -110,6 +113,12 @@ fn add_keys(traits: &mut Traits, json: &[u8]) {
             traits.add(format!("{FIELD}{name}"));
         }
     }
+}
+
+/// Looks for `[{`, ignoring whitespace.
+fn has_items(json: &[u8]) -> bool {
+    let mut arrays = json.split(|byte| *byte == b'[').skip(1);
+    arrays.any(|array| array.trim_ascii_start().starts_with(b"{"))
 }
 
 /// Finds the top-level fields of the first message. Protobuf leaves out a field that is empty.

@@ -1,6 +1,6 @@
 //! Chooses the responses whose traits are read, and compares them with the usual ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::{FIELD, Traits, is_body_trait};
@@ -8,7 +8,7 @@ use super::{FIELD, Traits, is_body_trait};
 /// The most pairs of a method and a status. Further ones are not sampled.
 const KINDS_MAX: usize = 256;
 
-/// The most traits that are followed for each such pair, and the most that one sample reports.
+/// The most traits that are followed in one [`Profile`], and the most that one sample reports.
 const NAMES_MAX: usize = 64;
 const LOST_MAX: usize = 8;
 
@@ -21,6 +21,10 @@ const SAMPLES_LEARNED: u32 = 32;
 
 /// A trait is usual if this share of the control's samples has it.
 const USUAL: f64 = 0.9;
+
+/// How many empty lists in a row a release may return while the other release returns items. An
+/// identical release reaches this streak in at most 1 of 1,000 samples.
+const EMPTY_STREAK_MAX: u32 = 10;
 
 /// The rate of calls is an average over half of this time or more.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
@@ -46,9 +50,27 @@ struct Kind {
     /// The number of recent calls and the time since which they count. The control comes first,
     /// and then the canary.
     calls: [(f64, Instant); 2],
-    /// The number of learned samples of the control: first all of them, then those whose body was
-    /// read.
-    samples: [u32; 2],
+    headers: Profile,
+    /// Learned only from bodies that were read, because some callers ask for compression.
+    bodies: Profile,
+    /// Learned only from non-empty lists, because an empty one says nothing about its items.
+    items: Profile,
+    /// The control's recent lists, then the canary's.
+    lists: [Lists; 2],
+}
+
+/// Tracks whether one release has stopped returning list items.
+#[derive(Debug, Default)]
+struct Lists {
+    /// Whether the latest sample had items. Cleared once it has counted against the other release.
+    had_items: bool,
+    empty_streak: u32,
+}
+
+/// What was learned from some of the control's samples.
+#[derive(Debug, Default)]
+struct Profile {
+    samples: u32,
     /// The share of the control's samples that have each trait.
     shares: BTreeMap<String, f64>,
 }
@@ -71,8 +93,10 @@ impl Sampler {
         if has_room && !kinds.contains_key(method) {
             let new = Kind {
                 calls: [(0.0, now); 2],
-                samples: [0; 2],
-                shares: BTreeMap::new(),
+                headers: Profile::default(),
+                bodies: Profile::default(),
+                items: Profile::default(),
+                lists: Default::default(),
             };
             kinds.insert(method.to_owned(), new);
         }
@@ -105,7 +129,9 @@ impl Sampler {
         traits: &Traits,
     ) -> Option<Comparison> {
         let kind = self.0.get_mut(&status)?.get_mut(method)?;
-        let comparison = (kind.samples[0] >= SAMPLES_MIN).then(|| kind.compare(traits));
+        let expects_items = kind.track_lists(is_canary, traits);
+        let comparison =
+            (kind.headers.samples >= SAMPLES_MIN).then(|| kind.compare(traits, expects_items));
         if !is_canary {
             kind.learn(traits);
         }
@@ -114,47 +140,80 @@ impl Sampler {
 }
 
 impl Kind {
-    fn compare(&self, traits: &Traits) -> Comparison {
-        let is_learned = |name: &str| self.samples[usize::from(is_body_trait(name))] >= SAMPLES_MIN;
-        let mut usual = self
-            .shares
-            .iter()
-            .filter(|(name, share)| **share >= USUAL && is_learned(name))
-            .map(|(name, _)| name);
+    /// Records whether a sample has list items, and returns whether it should have their fields.
+    ///
+    /// Each caller decides this for itself, since some get far more empty lists than others.
+    fn track_lists(&mut self, is_canary: bool, traits: &Traits) -> bool {
+        let [control, canary] = &mut self.lists;
+        let (own, other) = if is_canary {
+            (canary, control)
+        } else {
+            (control, canary)
+        };
 
-        let lost = usual.clone().filter(|name| traits.lacks(name));
-        Comparison {
-            lost: lost.take(LOST_MAX).cloned().collect(),
-            is_compressed: traits.is_compressed,
-            has_fields: traits.knows_fields && usual.any(|name| name.starts_with(FIELD)),
+        own.had_items = traits.has_items;
+        if traits.has_items {
+            own.empty_streak = 0;
+        } else if traits.knows_fields && std::mem::take(&mut other.had_items) {
+            own.empty_streak += 1;
         }
+        traits.has_items || own.empty_streak >= EMPTY_STREAK_MAX
+    }
+
+    fn compare(&self, traits: &Traits, expects_items: bool) -> Comparison {
+        let items = self.items.usual().filter(|_| expects_items);
+        let usual = self.headers.usual().chain(self.bodies.usual()).chain(items);
+        let lost: BTreeSet<_> = usual.filter(|name| traits.lacks(name)).collect();
+
+        let mut in_body = self.bodies.usual().chain(self.items.usual());
+        Comparison {
+            lost: lost.into_iter().take(LOST_MAX).cloned().collect(),
+            is_compressed: traits.is_compressed,
+            has_fields: traits.knows_fields && in_body.any(|name| name.starts_with(FIELD)),
+        }
+    }
+
+    fn learn(&mut self, traits: &Traits) {
+        self.headers.learn(traits, |name| !is_body_trait(name));
+        if traits.was_read {
+            self.bodies.learn(traits, is_body_trait);
+        }
+
+        // A control that breaks later may send its errors as a list, so items are only learned
+        // from the first bodies too.
+        if traits.has_items && self.bodies.samples < SAMPLES_LEARNED {
+            self.items.learn(traits, is_body_trait);
+        }
+    }
+}
+
+impl Profile {
+    fn usual(&self) -> impl Iterator<Item = &String> {
+        self.shares
+            .iter()
+            .filter(|(_, share)| **share >= USUAL && self.samples >= SAMPLES_MIN)
+            .map(|(name, _)| name)
     }
 
     /// Updates the shares of the traits with a sample of the control. A trait that most samples
     /// lack is forgotten. Otherwise names that are data, such as ids, would use up the room for
     /// traits.
-    fn learn(&mut self, traits: &Traits) {
-        // The bodies are counted apart, because only some callers ask for compression.
-        let [headers, bodies] = self.samples.map(|samples| samples < SAMPLES_LEARNED);
-        let learns = [headers, bodies && traits.was_read];
-        for (samples, learns) in self.samples.iter_mut().zip(learns) {
-            *samples += u32::from(learns);
+    fn learn(&mut self, traits: &Traits, learns: fn(&str) -> bool) {
+        if self.samples == SAMPLES_LEARNED {
+            return;
         }
+        self.samples += 1;
 
-        let learns = |name: &str| learns[usize::from(is_body_trait(name))];
-        let weight = |name: &str| 1.0 / f64::from(self.samples[usize::from(is_body_trait(name))]);
+        let weight = 1.0 / f64::from(self.samples);
         self.shares.retain(|name, share| {
-            if !learns(name) {
-                return true;
-            }
             let has = traits.names.contains(name);
-            *share += weight(name) * (f64::from(has) - *share);
+            *share += weight * (f64::from(has) - *share);
             has || *share >= 0.5
         });
 
         for name in traits.names.iter().filter(|name| learns(name)) {
             if self.shares.len() < NAMES_MAX && !self.shares.contains_key(name) {
-                self.shares.insert(name.clone(), weight(name));
+                self.shares.insert(name.clone(), weight);
             }
         }
     }
@@ -166,6 +225,7 @@ mod tests {
     use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
+    use crate::traits::Reader;
 
     const KIND: (&str, u16) = ("GET /", 200);
 
@@ -181,6 +241,52 @@ mod tests {
         }
         let is_a_tenth = |count: &u32| (150..250).contains(count);
         assert!(samples.iter().all(is_a_tenth), "{samples:?}");
+    }
+
+    /// Alternates between the releases, which each cycle through their bodies. Returns everything
+    /// that the canary was reported to lack.
+    fn lost_fields(control: &[&str], canary: &[&str]) -> Vec<String> {
+        let json = http::HeaderValue::from_static("application/json");
+        let headers = http::HeaderMap::from_iter([(http::header::CONTENT_TYPE, json)]);
+        let read = |body: &&str| {
+            let mut reader = Reader::new(&headers, true);
+            reader.add(&body.as_bytes());
+            reader.end();
+            reader.traits()
+        };
+
+        let mut sampler = Sampler::default();
+        sampler.wants(KIND, false, Instant::now(), 0.0);
+        let mut lost = BTreeSet::new();
+        for (control, canary) in control.iter().cycle().zip(canary.iter().cycle()).take(100) {
+            sampler.compare(KIND, false, &read(control));
+            lost.extend(
+                sampler
+                    .compare(KIND, true, &read(canary))
+                    .unwrap_or_default()
+                    .lost,
+            );
+        }
+        lost.into_iter().collect()
+    }
+
+    #[test]
+    fn empty_lists_neither_hide_nor_lose_the_fields_of_items() {
+        let empty = r#"{"items": []}"#;
+        let control = [empty, r#"{"items": [ {"price": 1} ]}"#];
+        let renamed = [empty, r#"{"items": [ {"cost": 1} ]}"#];
+
+        assert_eq!(lost_fields(&control, &control), [""; 0]);
+        assert_eq!(lost_fields(&control, &renamed), ["field price"]);
+        assert_eq!(lost_fields(&control, &[empty]), ["field price"]);
+        assert_eq!(lost_fields(&control, &["[]", control[1]]), ["field items"]);
+    }
+
+    #[test]
+    fn release_may_stop_sending_lists_of_errors() {
+        let success = r#"{"data": 1}"#;
+        let error = r#"{"errors": [{"message": "no"}]}"#;
+        assert_eq!(lost_fields(&[success, error], &[success]), [""; 0]);
     }
 
     #[test]
@@ -200,6 +306,6 @@ mod tests {
         let compared = sampler.compare(KIND, true, &traits(Vec::new()));
         assert_eq!(compared.unwrap().lost, ["header etag"]);
         assert_eq!(sampler.0[&200].len(), KINDS_MAX);
-        assert_eq!(sampler.0[&200][KIND.0].shares.len(), NAMES_MAX);
+        assert_eq!(sampler.0[&200][KIND.0].headers.shares.len(), NAMES_MAX);
     }
 }

@@ -124,7 +124,7 @@ fn traits(recorded: &str, row: &Row) -> Traits {
         names,
         knows_fields: was_read && recorded.contains("type json") && row.sums.bytes <= 8 << 10,
         was_read,
-        is_compressed: false,
+        ..Traits::default()
     }
 }
 

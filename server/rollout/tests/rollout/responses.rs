@@ -101,6 +101,8 @@ impl Call {
                 .map(|name| (*name).to_owned())
                 .collect(),
             knows_fields: !self.is_compressed && self.traits.contains(&"type json"),
+            // Every body is a list, and its items always have an ID.
+            has_items: !self.is_compressed && self.traits.contains(&"field id"),
             was_read: !self.is_compressed,
             is_compressed: self.is_compressed,
         }
@@ -308,6 +310,28 @@ fn rare_method_that_loses_a_field_is_rolled_back() {
             }
         },
     );
+}
+
+#[test]
+fn renamed_field_is_found_although_some_lists_are_empty() {
+    check(&[], State::RolledBack, "`price`", |call| {
+        call.lose_if(call.draws[0] < 1.0 / 6.0, "field");
+        call.lose_if(call.is_canary && call.method == "GET /a", "field price");
+    });
+}
+
+#[test]
+fn release_that_returns_only_empty_lists_is_rolled_back() {
+    check(&[], State::RolledBack, "field", |call| {
+        call.lose_if(call.is_canary || call.draws[0] < 0.5, "field");
+    });
+}
+
+#[test]
+fn identical_release_ships_although_most_lists_are_empty() {
+    check(&[], State::Done, "responses", |call| {
+        call.lose_if(call.draws[0] < 0.8, "field");
+    });
 }
 
 #[test]

@@ -3,7 +3,7 @@
 -- A line before this script sets READS_BODIES. Each worker thread has its own tables.
 
 local IDENTIFIER_BYTES_MAX, BODY_BYTES_MAX, CUT_BYTES_MAX = 40, 8192, 3
-local KINDS_MAX, TRAITS_MAX, LOST_MAX = 256, 64, 8
+local KINDS_MAX, TRAITS_MAX, LOST_MAX, EMPTY_STREAK_MAX = 256, 64, 8, 10
 local SAMPLES_MIN, SAMPLES_LEARNED, USUAL, RATE_WINDOW_SECONDS = 5, 32, 0.9, 60
 
 local function set_of(words)
@@ -37,7 +37,7 @@ local function is_identifier(name)
 end
 
 local function is_of_body(name)
-  return name == "utf-8" or name:find("^field ")
+  return name == "utf-8" or name:find("^field ") ~= nil
 end
 
 -- The traits of a response are both a list and a set.
@@ -87,6 +87,7 @@ local function add_body(traits, response, family)
     for name in start:gmatch('"([%w._-]+)"%s*:') do
       if is_identifier(name) then add(traits, "field " .. name) end
     end
+    traits.has_items = start:find("%[%s*{") and not traits.has["field errors"]
     traits.knows_fields = is_whole
   end
 end
@@ -108,6 +109,10 @@ local function traits_of(response)
   return traits
 end
 
+local function new_profile()
+  return { samples = 0, shares = {}, names = 0 }
+end
+
 -- Counts a response. If it is a sample, returns what is known about its method and status.
 local function kind_if_sampled(route, canary, key, is_canary)
   local rollout, now = rollouts[route], os.time()
@@ -118,7 +123,9 @@ local function kind_if_sampled(route, canary, key, is_canary)
   if not rollout.kinds[key] then
     if rollout.count == KINDS_MAX then return end
     local rates = { [false] = { calls = 0, since = now }, [true] = { calls = 0, since = now } }
-    rollout.kinds[key], rollout.count = { rates = rates, samples = 0, read = 0, shares = {}, names = 0 }, rollout.count + 1
+    local lists = { [false] = { empty_streak = 0 }, [true] = { empty_streak = 0 } }
+    rollout.kinds[key] = { rates = rates, lists = lists, headers = new_profile(), bodies = new_profile(), items = new_profile() }
+    rollout.count = rollout.count + 1
   end
   local kind = rollout.kinds[key]
   local rate = kind.rates[is_canary]
@@ -128,15 +135,30 @@ local function kind_if_sampled(route, canary, key, is_canary)
   return math.random() * rate.calls < now - rate.since + 1 and kind
 end
 
+-- Records whether a sample has list items, and returns whether it should have their fields.
+local function track_lists(kind, is_canary, traits)
+  local own, other = kind.lists[is_canary], kind.lists[not is_canary]
+  own.had_items = traits.has_items
+  if traits.has_items then
+    own.empty_streak = 0
+  elseif traits.knows_fields and other.had_items then
+    own.empty_streak, other.had_items = own.empty_streak + 1, false
+  end
+  return traits.has_items or own.empty_streak >= EMPTY_STREAK_MAX
+end
+
 -- Returns what is known of the body, followed by ",TRAIT" for each lost trait.
-local function compare(kind, traits)
-  local lost, has_fields = {}, false
-  for name, share in pairs(kind.shares) do
-    local is_field = name:find("^field ")
-    local is_unknown = is_field and not traits.knows_fields or name == "utf-8" and not traits.was_read
-    if share >= USUAL and not is_unknown and (kind.read >= SAMPLES_MIN or not is_of_body(name)) then
-      has_fields = has_fields or is_field
-      if not traits.has[name] then lost[#lost + 1] = "," .. name end
+local function compare(kind, traits, expects_items)
+  local lost, has_fields = { has = {} }, false
+  for _, profile in ipairs({ kind.headers, kind.bodies, kind.items }) do
+    local is_expected = expects_items or profile ~= kind.items
+    for name, share in pairs(profile.shares) do
+      local is_field = name:find("^field ")
+      local is_unknown = is_field and not traits.knows_fields or name == "utf-8" and not traits.was_read
+      if share >= USUAL and profile.samples >= SAMPLES_MIN and not is_unknown then
+        has_fields = has_fields or is_field
+        if is_expected and not traits.has[name] then add(lost, "," .. name) end
+      end
     end
   end
   table.sort(lost)
@@ -144,27 +166,25 @@ local function compare(kind, traits)
   return body .. table.concat(lost, "", 1, math.min(#lost, LOST_MAX))
 end
 
-local function learn(kind, traits)
-  local headers, body = kind.samples < SAMPLES_LEARNED, traits.was_read and kind.read < SAMPLES_LEARNED
-  if headers then kind.samples = kind.samples + 1 end
-  if body then kind.read = kind.read + 1 end
-  local shares = kind.shares
-  local function learns(name)
-    if is_of_body(name) then return body end
-    return headers
-  end
-  local function weight(name) return 1 / (is_of_body(name) and kind.read or kind.samples) end
+local function learn_profile(profile, traits, of_body)
+  if profile.samples == SAMPLES_LEARNED then return end
+  profile.samples = profile.samples + 1
+  local shares, weight = profile.shares, 1 / profile.samples
   for name, share in pairs(shares) do
-    if learns(name) then
-      shares[name] = share + weight(name) * ((traits.has[name] and 1 or 0) - share)
-      if not traits.has[name] and shares[name] < 0.5 then shares[name], kind.names = nil, kind.names - 1 end
-    end
+    shares[name] = share + weight * ((traits.has[name] and 1 or 0) - share)
+    if not traits.has[name] and shares[name] < 0.5 then shares[name], profile.names = nil, profile.names - 1 end
   end
   for _, name in ipairs(traits) do
-    if learns(name) and kind.names < TRAITS_MAX and not shares[name] then
-      shares[name], kind.names = weight(name), kind.names + 1
+    if is_of_body(name) == of_body and profile.names < TRAITS_MAX and not shares[name] then
+      shares[name], profile.names = weight, profile.names + 1
     end
   end
+end
+
+local function learn(kind, traits)
+  learn_profile(kind.headers, traits, false)
+  if traits.was_read then learn_profile(kind.bodies, traits, true) end
+  if traits.has_items and kind.bodies.samples < SAMPLES_LEARNED then learn_profile(kind.items, traits, true) end
 end
 
 -- The route names the canary while a rollout compares the releases.
@@ -177,8 +197,9 @@ local function sample(response, status)
   local kind = kind_if_sampled(stream:routeName(), canary, status .. method, is_canary)
   if not kind then return end
   local traits = traits_of(response)
-  if kind.samples >= SAMPLES_MIN then
-    response:streamInfo():dynamicMetadata():set("trimtab", "sample", compare(kind, traits))
+  local expects_items = track_lists(kind, is_canary, traits)
+  if kind.headers.samples >= SAMPLES_MIN then
+    response:streamInfo():dynamicMetadata():set("trimtab", "sample", compare(kind, traits, expects_items))
   end
   if not is_canary then learn(kind, traits) end
 end
