@@ -236,6 +236,7 @@ impl Analysis {
     /// Makes the step's time start over, but keeps its evidence.
     pub(crate) fn restart_clock(&mut self) {
         self.shared.clock.counted = 0;
+        self.health.restart_clock();
     }
 
     pub(crate) fn clock(&self) -> &Clock {

@@ -27,7 +27,7 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::{MINUTE, Phase, SETTLING, TREND, describe_time, interval_seconds};
+use crate::step::{MINUTE, Phase, SETTLING, describe_time, interval_seconds};
 
 /// The failure rate of the whole service, against its baseline.
 const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
@@ -35,6 +35,9 @@ const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
 /// A quarter of a minute, in intervals. The service is worse if it is beyond a threshold in each
 /// quarter of the last minute, or in each of the last three minutes.
 const QUARTER: u32 = MINUTE / 4;
+
+/// How far back the analysis looks once there is no control.
+const WINDOW: u32 = 30 * MINUTE;
 
 #[derive(Debug)]
 pub(crate) struct Health {
@@ -74,6 +77,9 @@ pub(crate) struct State {
     /// The length of the intervals that `successes` counts in.
     #[prost(uint32, tag = "8")]
     interval_seconds: u32,
+    /// The service's errors since the step began, or since it recovered from a baseline outage.
+    #[prost(message, required, tag = "9")]
+    step_failures: Tally,
 }
 
 /// The calls of one interval, for the whole service and for each release.
@@ -118,7 +124,7 @@ impl Health {
             state,
             settings,
             outliers: Sides::default(),
-            window: Window::new(2 * TREND),
+            window: Window::new(WINDOW),
         }
     }
 
@@ -128,7 +134,13 @@ impl Health {
 
     pub(crate) fn begin_step(&mut self, is_step_back: bool) {
         self.state.before_step_back = is_step_back.then_some(self.state.recent_harm);
+        self.state.step_failures = Tally::default();
         self.window.clear();
+    }
+
+    /// A bake whose time starts over is evaluated on its error rate from then on.
+    pub(crate) fn restart_clock(&mut self) {
+        self.state.step_failures = Tally::default();
     }
 
     pub(crate) fn add(&mut self, context: &Context<'_>, interval: &Interval) {
@@ -180,6 +192,8 @@ impl Health {
             .state
             .successes
             .add(context, interval, &self.settings.successes);
+        self.state.step_failures += all.failures;
+
         self.window.push(Period {
             all,
             sides,
@@ -205,9 +219,10 @@ impl Health {
             self.state.before_step_back = None;
             let minutes = self.last(SETTLING).failures;
             let has_all_calls = context.step.phase == Phase::Shipped;
-            self.state
-                .baseline
-                .forget_outage(minutes, SERVICE_FAILURES, has_all_calls);
+            let baseline = &mut self.state.baseline;
+            if baseline.forget_outage(minutes, SERVICE_FAILURES, has_all_calls) {
+                self.state.step_failures = minutes;
+            }
         }
 
         if !context.is_after_step_back() {
@@ -231,6 +246,36 @@ impl Health {
 
     /// The answer of the signal `service`.
     pub(crate) fn assess(&self, context: &Context<'_>) -> Assessment {
+        let recent = self.assess_recent(context);
+        if recent.classification == Classification::Passes && context.is_time_over() {
+            return self.assess_bake(context).unwrap_or(recent);
+        }
+        recent
+    }
+
+    /// Keeps a bake from passing while a value is beyond its threshold, significantly or not.
+    fn assess_bake(&self, context: &Context<'_>) -> Option<Assessment> {
+        let mut values = self.last(MINUTE);
+        if context.step.relies_on_baseline {
+            // Nothing else covers the whole bake when there is no control. Latency is still that
+            // of the last minute, since the release may have been warming up.
+            if self.state.step_failures.mean() > values.failures.mean() {
+                values.failures = self.state.step_failures;
+            }
+        } else if context.step.phase != Phase::Bake {
+            return None;
+        }
+
+        let metrics = self.metrics(values);
+        let message = describe_metric(context, metrics.iter().find(|metric| metric.is_beyond)?);
+        Some(Assessment {
+            metrics,
+            ..Assessment::new(Classification::Inconclusive, message)
+        })
+    }
+
+    /// Looks for a significant difference from the baseline.
+    fn assess_recent(&self, context: &Context<'_>) -> Assessment {
         if self.state.baseline.failed.is_none() {
             return self.assess_without_baseline(context);
         }
@@ -241,7 +286,13 @@ impl Health {
 
         let worse = self
             .describe_lasting_excess(context, MINUTE, QUARTER)
-            .or_else(|| self.describe_lasting_excess(context, SETTLING, MINUTE));
+            .or_else(|| self.describe_lasting_excess(context, SETTLING, MINUTE))
+            .or_else(|| {
+                // Without a control, no other signal accumulates a low-traffic service's errors.
+                let third = self.window.iter().len() as u32 / 3;
+                let is_due = context.step.phase == Phase::Shipped && third > MINUTE;
+                is_due.then(|| self.describe_excess(context, 3 * third, third))?
+            });
         let recent_excess = || {
             self.describe_excess(context, QUARTER, QUARTER)
                 .or_else(|| self.describe_excess(context, MINUTE, MINUTE))
@@ -357,17 +408,7 @@ impl Health {
                 metric.is_beyond && is_clear && parts.iter().all(|part| part[*index].is_beyond)
             })?;
 
-        let [now, of_baseline, threshold] = [metric.canary(), metric.control(), metric.threshold()]
-            .map(|value| format_value(metric.unit(), value));
-        let message = format!(
-            "with {} at {}%, the {} of all calls to {} was {now}. Its baseline is {of_baseline}, and the \
-             threshold {threshold}",
-            context.canary.group,
-            rejection::percent(context.step.share),
-            metric.name,
-            context.canary.service,
-        );
-        Some(message)
+        Some(describe_metric(context, &metric))
     }
 
     /// Compares values with the baseline, which takes the place of the control.
@@ -440,6 +481,19 @@ impl Health {
         let sum = |side| Values::sum(minute.clone().map(|period| period.sides[side]));
         (minute.len() == MINUTE as usize).then(|| Sides::from_fn(sum))
     }
+}
+
+fn describe_metric(context: &Context<'_>, metric: &Metric) -> String {
+    let [now, of_baseline, threshold] = [metric.canary(), metric.control(), metric.threshold()]
+        .map(|value| format_value(metric.unit(), value));
+    format!(
+        "with {} at {}%, the {} of all calls to {} was {now}. Its baseline is {of_baseline}, and the \
+             threshold {threshold}",
+        context.canary.group,
+        rejection::percent(context.step.share),
+        metric.name,
+        context.canary.service,
+    )
 }
 
 impl Values {

@@ -442,8 +442,9 @@ impl Judge {
         }
 
         state.dependency_intervals += u32::from(waits_for_dependency);
-        // After a long healthy time, earlier trouble no longer counts against the rollout.
-        if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back {
+        // After a long healthy time, earlier trouble no longer counts against the rollout. A bake
+        // starts over after each step back, so it would never end if it forgot them.
+        if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back && !rollout.is_bake() {
             state.steps_back = 0;
             state.dependency_intervals = 0;
         }

@@ -58,9 +58,15 @@ impl Baseline {
             _ => return Self::default(),
         };
 
-        let failed = median(minutes.iter().map(|minute| minute.failures.part()));
+        // At low traffic the median minute has no errors at all, so use longer periods.
+        let length = (CALLS_MIN * minutes.len() as f64 / all.failures.calls as f64).ceil();
+        let periods = minutes
+            .chunks(length as usize)
+            .map(|period| period.iter().copied().sum::<Summary>());
+        let failed = median(periods.map(|period| period.failures.part()));
         let newest_failed = Some(newest.failures.part());
-        let is_outage = newest_failed > failed.map(|baseline| failures.above(baseline));
+        let usual_faults = failures.above(failed.unwrap_or(0.0)) * newest.failures.calls as f64;
+        let is_outage = clearly_exceeds(newest.failures.faults as f64, usual_faults);
 
         let latency = median(minutes.iter().filter_map(Summary::mean_latency));
         let newest_latency = newest.mean_latency().unwrap_or(0.0);
@@ -101,7 +107,8 @@ impl Baseline {
         }
     }
 
-    /// Takes the failure rate of the last minutes, if the baseline was that of an outage.
+    /// Takes the failure rate of the last minutes, if the baseline was that of an outage. Returns
+    /// whether it did.
     ///
     /// Errors from load vanish while both releases run, and return when one has all calls. So until
     /// the canary `has_all_calls`, the baseline does not fall below the usual rate.
@@ -110,9 +117,9 @@ impl Baseline {
         minutes: Tally,
         threshold: Threshold,
         has_all_calls: bool,
-    ) {
+    ) -> bool {
         let Some((baseline, now)) = self.failed.zip(minutes.mean()) else {
-            return;
+            return false;
         };
 
         let lowest = if has_all_calls {
@@ -121,9 +128,12 @@ impl Baseline {
             self.usually_failed
         };
         let highest_usual = threshold.above(now) * minutes.calls;
-        if baseline > lowest && clearly_exceeds(baseline * minutes.calls, highest_usual) {
+        let has_recovered =
+            baseline > lowest && clearly_exceeds(baseline * minutes.calls, highest_usual);
+        if has_recovered {
             self.failed = Some(now.max(lowest));
         }
+        has_recovered
     }
 
     /// The latency of some calls, as if they had the mix of methods of the control's first calls.

@@ -143,7 +143,7 @@ impl Health {
         // `CHANCE_OF_REFUSAL` applies while a step back may be near. It does not apply during a
         // step back, where chance would often undo a step back that was right.
         let may_step_back = context.rollout.stepped_back_from.is_none()
-            && self.assess(context).classification > Classification::NotJudged;
+            && self.assess_recent(context).classification > Classification::NotJudged;
 
         let minute = self.compare_sides(MINUTE);
         let worse = if minute.is_control_worse(CHANCE) {

@@ -6,7 +6,7 @@
 //! | worse under load | above the bake, the last minute is provably beyond the threshold |
 //! | suspected | an instance of the canary is a proven outlier, and still has faults |
 //! | inconclusive | the last minute is clearly beyond the threshold |
-//! | inconclusive | the bake has no proof of few failures, or a quiet one has a hint of faults |
+//! | inconclusive | the bake's overall rate is beyond the threshold, or not yet proven low |
 
 mod bake;
 mod describe;
@@ -404,14 +404,18 @@ impl Counts {
 
     fn missing_for_bake(&self, context: &Context<'_>) -> Option<Assessment> {
         let step = &self.state.all.step;
-        if context.step.phase != Phase::Bake {
+        if context.step.relies_on_baseline {
+            bake::excess(context, self.fault, step)
+        } else if context.step.phase != Phase::Bake {
+            None
+        } else if let Some(excess) = bake::excess(context, self.fault, step) {
+            Some(excess)
+        } else if self.fault != Fault::Failure {
             None
         } else if quiet::is_quiet(context) {
-            quiet::reason_to_wait(context, self.fault, step)
-        } else if self.fault == Fault::Failure {
-            self.state.bake.missing_proof(context, step)
+            quiet::missing_calls(context, step)
         } else {
-            None
+            self.state.bake.missing_proof(context, step)
         }
     }
 

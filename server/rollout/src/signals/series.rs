@@ -16,9 +16,10 @@ use crate::statistics::tally::{Breakdown, Part, Tally, describe_part};
 use crate::step::{LONG_WINDOW, OBSERVATIONS_MIN, TREND};
 use crate::warm_up;
 
-/// The limits of the sign test for a mean over all calls.
+/// Significance levels for an overall mean. The sign test can't see a problem that is confined to a
+/// few intervals, so a mean beyond its threshold is inconclusive whatever its p-value.
 const CHANCES: ChanceLimits = ChanceLimits {
-    inconclusive: 0.05,
+    inconclusive: f64::INFINITY,
     worse: 1e-4,
 };
 
@@ -28,9 +29,6 @@ const CHANCES_OF_DETAIL: ChanceLimits = ChanceLimits {
     inconclusive: 1e-3,
     worse: 1e-5,
 };
-
-/// A mean that is so many times its threshold does not pass, whatever the sign test says.
-const FAR_BEYOND: f64 = 2.0;
 
 /// The results of the sign test below which a mean is inconclusive, and below which it is worse.
 struct ChanceLimits {
@@ -196,17 +194,12 @@ impl Rule {
             Scope::Detail | Scope::Method => CHANCES_OF_DETAIL,
         };
 
-        // The sign test only counts intervals, so it cannot see a problem that is in few of them,
-        // however large it is. A mean far beyond its threshold is therefore at least inconclusive.
-        let is_far_beyond = self.scope == Scope::AllCalls && self.is_far_beyond(values);
         let classification = if chance < worse && self.lasts(context, measured) {
             Classification::LastingWorseMean
         } else if chance < worse {
             Classification::WorseMean
-        } else if chance < inconclusive || is_far_beyond {
+        } else if chance < inconclusive {
             Classification::Inconclusive
-        } else if self.scope == Scope::AllCalls && measured.count() < OBSERVATIONS_MIN {
-            Classification::TooFewCalls
         } else {
             return (
                 Classification::Passes,
@@ -220,11 +213,6 @@ impl Rule {
         let compared = Sides::new(values.canary, self.threshold_of(values));
         let Sides { canary, control } = self.higher_is_worse(compared);
         canary > control
-    }
-
-    fn is_far_beyond(&self, values: Sides<f64>) -> bool {
-        let compared = self.higher_is_worse(Sides::new(values.canary, self.threshold_of(values)));
-        compared.canary > FAR_BEYOND * compared.control
     }
 
     fn threshold_of(&self, values: Sides<f64>) -> f64 {

@@ -178,8 +178,9 @@ fn one_pause_does_not_make_a_canary_slower() {
     world.canary = taking(3_000.0);
     world.run(2);
     world.canary = HEALTHY;
-    // Only `service` waits, until the pause has left its minute.
-    assert_eq!(world.run_to_next_stage(), 59);
+    // A pause can't be told from a recurring stall until it has left the five-minute window.
+    assert_eq!(world.run_to_next_stage(), 304);
+    assert_eq!(world.stage(), "progressing at 9000");
 }
 
 #[test]

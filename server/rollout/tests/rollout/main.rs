@@ -31,4 +31,5 @@ mod restarts;
 mod run;
 mod simulated;
 mod step_back;
+mod thresholds;
 mod world;

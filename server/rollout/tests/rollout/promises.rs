@@ -1,7 +1,7 @@
-//! The two promises of the table of moves. Each simulation checks them after each move.
+//! The promises of canary analysis. Each simulation checks them after each move.
 
-use trimtab_proto::v1::{CanaryAnalysis, SignalAnswer};
-use trimtab_registry::rollout::{Cause, Rollout, State};
+use trimtab_proto::v1::{CanaryAnalysis, Metric, SignalAnswer, SignalResult};
+use trimtab_registry::rollout::{Cause, Plan, Rollout, State};
 use trimtab_registry::state::Registry;
 use trimtab_rollout::stored_checkpoint;
 
@@ -28,12 +28,25 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
         context()
     );
 
+    // While only the control is failing, a rollout moves on without waiting for its signals.
+    let ends_bake = before.step == Some(before.plan.bake_step())
+        && (before.stepped_back_from.is_none() || before.has_shipped);
+    if (is_higher && ends_bake || after.state == State::Passed) && !is_control_worse {
+        let mut signals = verdicts.iter().flat_map(|verdict| &verdict.signals);
+        assert!(
+            !signals.any(|signal| is_beyond_threshold(signal, &after.plan)),
+            "a bake passed beyond a threshold. {}",
+            context()
+        );
+    }
+
     // Above the bake, the canary may be worse only because it has more load.
     let is_above_bake = after.step > Some(after.plan.bake_step());
     let is_excepted =
         is_control_worse || after.plan.report_only || after.has_shipped || is_above_bake;
     if after.state == State::Held && !is_excepted {
-        let can_roll_back = registry.check_roll_back(after).is_ok();
+        let can_roll_back =
+            registry.check_roll_back(after).is_ok() && !stored_checkpoint(after).is_way_back_broken;
         let is_held_as_worse = is_canary_worse && after.finding.cause == Cause::Analysis;
         assert!(
             !(is_held_as_worse && can_roll_back) || before.state == State::Held,
@@ -55,4 +68,22 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
 fn has_worse_canary(verdict: &CanaryAnalysis) -> bool {
     let mut signals = verdict.signals.iter();
     signals.any(|signal| signal.answer() == SignalAnswer::Worse && signal.name != "service")
+}
+
+/// Whether a value that covers all requests is beyond its threshold, and no outlier explains that.
+fn is_beyond_threshold(signal: &SignalResult, plan: &Plan) -> bool {
+    let must_wait = |metric: &Metric| match signal.name.as_str() {
+        // A bake can't resolve less than half a percentage point.
+        "failures" | "successes" => metric.canary() > metric.control() + 0.005,
+        "open-calls" | "queries" | "service" => true,
+        "latency" => metric.name == "mean",
+        _ => false,
+    };
+    let is_excused = plan.ignore.contains(&signal.name)
+        || signal.message.contains("within the threshold without");
+    !is_excused
+        && signal
+            .metrics
+            .iter()
+            .any(|metric| metric.is_beyond && must_wait(metric))
 }

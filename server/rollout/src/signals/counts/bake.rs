@@ -1,6 +1,7 @@
 //! What the bake must prove about failures. In the other steps, a lack of evidence is enough.
 
 use prost::Message;
+use trimtab_load::rate::Fault;
 use trimtab_load::threshold::Threshold;
 use trimtab_registry::plural::counted;
 
@@ -22,6 +23,33 @@ pub(super) struct Bake {
     /// The failures that the proof allows in the same calls.
     #[prost(double, tag = "2")]
     allowed: f64,
+}
+
+/// Keeps a bake waiting while the canary's overall rate is beyond its threshold, or most of its
+/// requests fail. Unlike a rollback, waiting doesn't require statistical significance.
+///
+/// Differences below [`MARGIN_MIN`] are tolerated. Waiting for those too held 4% of identical
+/// releases at 10 requests per second.
+pub(super) fn excess(context: &Context<'_>, fault: Fault, step: &Totals) -> Option<Assessment> {
+    let canary = step.canary.without_outlier();
+    let control = step.control;
+
+    let rate = canary.mean()?;
+    let is_beyond =
+        Some(rate) > step.threshold() && rate > control.mean().unwrap_or(0.0) + MARGIN_MIN;
+    (is_beyond || fault == Fault::Failure && rate >= 0.5).then(|| {
+        let message = format!(
+            "{} {} {:.0} of {:.0} calls, and {} {:.0} of {:.0}. More calls must show whether that is chance",
+            context.name(),
+            fault.verb(),
+            canary.total,
+            canary.calls,
+            context.canary.control_names(),
+            control.total,
+            control.calls,
+        );
+Assessment::new(Classification::Inconclusive, message)
+})
 }
 
 impl Bake {

@@ -1,7 +1,6 @@
 //! The bake of a quiet service. A proof of few failures would take hours there. So the bake passes
 //! on the evidence that it can get, and the verdict says how little that is.
 
-use trimtab_load::rate::Fault;
 use trimtab_registry::plural::counted;
 
 use crate::assessment::{Assessment, Classification, Context};
@@ -15,51 +14,17 @@ pub(crate) const QUIET_CALLS: f64 = 2_000.0;
 /// a failure only once in 40,000 times.
 pub(crate) const CALLS_MIN: f64 = 30.0;
 
-/// The bake waits while the canary's rate is more than this above the control's, and an equal
-/// release would look so bad with a probability below [`CHANCE`]. That is no proof, but a wait
-/// costs only time.
-const MARGIN: f64 = 0.005;
-const CHANCE: f64 = 0.2;
-
 pub(super) fn is_quiet(context: &Context<'_>) -> bool {
     let step = context.step;
     let expected = context.clock.mean_calls * f64::from(step.intervals) * step.part();
     expected.max(context.calls.canary as f64) < QUIET_CALLS
 }
 
-/// Why a quiet bake cannot pass yet.
-pub(super) fn reason_to_wait(
-    context: &Context<'_>,
-    fault: Fault,
-    step: &Totals,
-) -> Option<Assessment> {
+/// Returns why a low-traffic bake has too few requests to pass, if it does.
+pub(super) fn missing_calls(context: &Context<'_>, step: &Totals) -> Option<Assessment> {
     let canary = step.canary.without_outlier();
     let control = step.control;
     let name = context.name();
-
-    let rate = canary.mean().unwrap_or(0.0);
-    let highest = step
-        .threshold()
-        .unwrap_or(0.0)
-        .max(control.mean().unwrap_or(0.0) + MARGIN);
-    let has_hint = rate > highest
-        && (canary.calls < CALLS_MIN || canary.to_rate().chance_above(control.to_rate()) < CHANCE);
-    if has_hint || fault == Fault::Failure && rate >= 0.5 {
-        let message = format!(
-            "{name} {} {:.0} of {:.0} calls, and {} {:.0} of {:.0}. More calls must show whether that is chance",
-            fault.verb(),
-            canary.total,
-            canary.calls,
-            context.canary.control_names(),
-            control.total,
-            control.calls,
-        );
-        return Some(Assessment::new(Classification::Inconclusive, message));
-    }
-
-    if fault != Fault::Failure {
-        return None;
-    }
 
     too_few_calls(context, canary.calls).or_else(|| {
         let controls = context.canary.control_names();
