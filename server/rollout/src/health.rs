@@ -17,6 +17,7 @@ use trimtab_load::window::Window;
 use trimtab_proto::v1::{Metric, MetricUnit};
 use trimtab_registry::rejection;
 use trimtab_registry::rollout::{Plan, SAFE_SHARE_MAX};
+use trimtab_registry::route::WHOLE;
 
 use self::baseline::Baseline;
 pub(crate) use self::baseline::CALLS_MIN;
@@ -35,6 +36,9 @@ const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
 /// A quarter of a minute, in intervals. The service is worse if it is beyond a threshold in each
 /// quarter of the last minute, or in each of the last three minutes.
 const QUARTER: u32 = MINUTE / 4;
+
+/// A release needs requests in this many quarters of a minute to be evaluated over that minute.
+const QUARTERS_MIN: usize = 3;
 
 /// How far back the analysis looks once there is no control.
 const WINDOW: u32 = 30 * MINUTE;
@@ -194,12 +198,20 @@ impl Health {
             .add(context, interval, &self.settings.successes);
         self.state.step_failures += all.failures;
 
-        self.window.push(Period {
+        let mut period = Period {
             all,
             sides,
             failed,
             unsuccessful,
-        });
+        };
+        if context.step.share == WHOLE {
+            // The control only completes requests from before the switch. Those are its slowest
+            // ones and its timeouts, so they don't show how it would handle traffic.
+            period.sides.control = Values::default();
+            period.failed.control = Breakdown::default();
+            period.unsuccessful.control = Breakdown::default();
+        }
+        self.window.push(period);
 
         self.update_state(context);
     }
@@ -347,7 +359,7 @@ impl Health {
             let other = minute[side.other()];
             is_beyond(minute[*side]) && other.failures.calls > 0.0 && !is_beyond(other)
         })?;
-        self.quarters(side).all(is_beyond).then_some(side)
+        self.lasts_a_minute(side, is_beyond).then_some(side)
     }
 
     /// Describes a service that has failed most of its calls for a minute, in a bake that has no
@@ -464,14 +476,15 @@ impl Health {
         Values::sum(self.window.last(count).map(|period| period.all))
     }
 
-    /// The quarters of the last minute in which a release had calls. A problem that is in each of
-    /// them is no short pause.
-    fn quarters(&self, side: Side) -> impl Iterator<Item = Values> {
+    /// Whether a release had a problem throughout the last minute, as opposed to a short pause or a
+    /// few requests left over from an earlier share.
+    fn lasts_a_minute(&self, side: Side, has_problem: impl Fn(Values) -> bool) -> bool {
         let quarters = (0..MINUTE).step_by(QUARTER as usize).map(move |start| {
             let periods = self.window.last(start + QUARTER).skip(start as usize);
             Values::sum(periods.map(|period| period.sides[side]))
         });
-        quarters.filter(|quarter| quarter.failures.calls > 0.0)
+        let mut active = quarters.filter(|quarter| quarter.failures.calls > 0.0);
+        active.clone().count() >= QUARTERS_MIN && active.all(has_problem)
     }
 
     /// The values of each release in the last minute. `None` before this step has had a whole

@@ -86,9 +86,9 @@ impl Health {
         let compared = latency.canary.max(self.state.baseline.latency?);
         let threshold = self.latency_threshold()?.above(compared);
 
-        let mut quarters = self.quarters(Side::Control);
-        let lasts =
-            quarters.all(|quarter| quarter.latency.mean().is_none_or(|mean| mean > threshold));
+        let lasts = self.lasts_a_minute(Side::Control, |quarter| {
+            quarter.latency.mean().is_none_or(|mean| mean > threshold)
+        });
         (latency.control > threshold && lasts).then(|| {
             let shown = latency.map(|value| format_value(MetricUnit::Milliseconds, value));
             let canary = &context.canary.group;

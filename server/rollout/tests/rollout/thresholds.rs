@@ -133,6 +133,11 @@ fn assert_stopped(run: &Run) {
     assert!(!matches!(end.state, State::Done | State::Passed), "{end:?}");
 }
 
+fn assert_control_is_not_blamed(run: &mut Run) {
+    let verdict = run.judge.checkpoint().services.remove(0).analysis.unwrap();
+    assert_eq!(verdict.control_problem, "");
+}
+
 #[test]
 fn canary_that_stalls_for_3_seconds_every_minute_does_not_ship() {
     for seed in 0..SEEDS {
@@ -192,6 +197,30 @@ fn bake_passes_with_errors_below_the_threshold() {
     });
     let end = traffic.bake_after_switch(30, |_| {}).end();
     assert_eq!((end.state, end.minute), (State::Passed, 30.0));
+}
+
+#[test]
+fn slow_requests_left_over_from_a_switch_do_not_count_against_the_old_release() {
+    for seed in 0..SEEDS {
+        let traffic = Traffic::new(20, seed, |request| {
+            let is_slow = request.number.is_multiple_of(16);
+            request.ms = if is_slow { 3_000.0 } else { 10.0 };
+        });
+        let run = traffic.bake_after_switch(3, assert_control_is_not_blamed);
+        assert_eq!(run.end().state, State::Passed);
+    }
+}
+
+#[test]
+fn timeouts_left_over_from_a_switch_do_not_count_against_the_old_release() {
+    let traffic = Traffic::new(20, 0, |request| {
+        if request.number.is_multiple_of(25) {
+            request.status = 504;
+            request.ms = 30_000.0;
+        }
+    });
+    let run = traffic.bake_after_switch(3, assert_control_is_not_blamed);
+    assert_eq!(run.end().state, State::Passed);
 }
 
 #[test]
