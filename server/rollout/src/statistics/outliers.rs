@@ -18,6 +18,9 @@ use crate::step::{LONG_WINDOW, MINUTE, SETTLING};
 /// rollback.
 const FAULTS_MIN: f64 = 4.0;
 
+/// An outlier is only excluded while the other instances serve this fraction of its own traffic.
+const OTHERS_TRAFFIC_MIN: f64 = 0.25;
+
 /// The ready instances with recent faults. A window moves only when its instance has calls, because
 /// an instance without calls has not shown that it is healthy again.
 #[derive(Debug, Default)]
@@ -94,9 +97,18 @@ impl Outliers {
     pub(crate) fn part_of(&self, faults: &Breakdown) -> Tally {
         let parts = self
             .proven()
+            .filter(|(id, _)| self.others_have_traffic(id))
             .filter_map(|(id, _)| faults.parts.get(&instance_part(id)));
         let worst = parts.max_by(|a, b| a.total.total_cmp(&b.total));
         worst.copied().unwrap_or_default()
+    }
+
+    /// Whether the release can be evaluated without this instance. Callers may have ejected the rest.
+    fn others_have_traffic(&self, id: &InstanceId) -> bool {
+        self.0.get(id).is_some_and(|window| {
+            let Compared { own, others } = sum(window.last(MINUTE / 4).copied());
+            others.calls >= OTHERS_TRAFFIC_MIN * own.calls
+        })
     }
 }
 

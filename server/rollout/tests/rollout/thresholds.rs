@@ -200,6 +200,22 @@ fn bake_passes_with_errors_below_the_threshold() {
 }
 
 #[test]
+fn outlier_counts_once_the_other_instance_is_ejected() {
+    for seed in 0..SEEDS {
+        // Instance 0 starts failing first, which makes it an outlier. Callers eject instance 1 as
+        // soon as it fails too.
+        let traffic = Traffic::new(40, seed, |request| {
+            if request.second >= 20.0 {
+                request.instance = 0;
+            }
+            let is_broken = request.is_canary && request.instance == 0;
+            request.fail_if(is_broken && request.number.is_multiple_of(2));
+        });
+        assert_stopped(&traffic.bake_after_switch(2, |_| {}));
+    }
+}
+
+#[test]
 fn slow_requests_left_over_from_a_switch_do_not_count_against_the_old_release() {
     for seed in 0..SEEDS {
         let traffic = Traffic::new(20, seed, |request| {
