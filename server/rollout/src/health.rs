@@ -171,8 +171,14 @@ impl Health {
             let unreachable = Tally::new(1.0, 1.0) * sample.load.unreachable as f64;
             failures.all - outliers.part_of(failures) - unreachable
         });
-        let unsuccessful =
-            Sides::from_fn(|side| faults(side, Fault::NoSuccess, &self.settings.successes));
+        let unsuccessful = Sides::from_fn(|side| {
+            // Count requests when they start. After a shift, a release's errors are reported
+            // right away, but its successful streams only when they complete.
+            let mut faults = faults(side, Fault::NoSuccess, &self.settings.successes);
+            let opened = interval.sides[side].opened.round();
+            faults.all.calls = (faults.all.calls + opened).max(faults.all.total);
+            faults
+        });
 
         if self.is_usual_time(context) {
             let control = &interval.sides.control;

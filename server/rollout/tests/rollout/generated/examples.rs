@@ -182,3 +182,14 @@ fn rollback_that_overloads_a_shrunken_control_is_undone() {
         outcome.end.shares.ends_with(&[50, 1, 50]) && outcome.end.was_held()
     });
 }
+
+#[test]
+fn open_streams_do_not_make_a_step_back_look_harmful() {
+    for seed in [7_000_448, 9_000_226] {
+        let end = run(&Service::draw(seed), seed).end;
+        assert!(
+            !end.notifications.contains(&NotificationKind::ControlWorse),
+            "{end:?}"
+        );
+    }
+}
