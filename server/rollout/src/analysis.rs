@@ -224,9 +224,6 @@ impl Analysis {
             basis_points: step.share,
             ..CanaryAnalysis::default()
         };
-        if step.phase == Phase::Bake {
-            self.bake = None;
-        }
     }
 
     pub(crate) fn has_baseline(&self) -> bool {

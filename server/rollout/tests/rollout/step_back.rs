@@ -365,3 +365,19 @@ fn if_held_rollback_gives_no_calls_to_a_control_that_is_too_small() {
     assert_eq!(world.answer(), "held at 2500");
     world.assert_says("cannot take all calls back");
 }
+
+#[test]
+fn verdict_of_the_bake_survives_a_step_back_from_90_percent() {
+    let mut world = World::small(3, HEALTHY);
+    world.run_to("progressing at 9000");
+    world.shared_failures = |_| 0.05;
+    world.run_to("progressing at 5000");
+
+    world.shared_failures = |_| 0.0;
+    assert_eq!(world.answer(), "done at 9000");
+    assert!(
+        stored_checkpoint(&world.log.rollout()).services[0]
+            .bake
+            .is_some()
+    );
+}
