@@ -14,7 +14,7 @@ use trimtab_proto::internal::v1::ServiceCheckpoint;
 use trimtab_proto::v1::{CanaryAnalysis, SignalAnswer, SignalResult};
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::rollout::{Canary, Cause, Finding, IfNoData, Plan, Rollout};
+use trimtab_registry::rollout::{Canary, Cause, IfNoData, Plan, Rollout};
 use trimtab_registry::state::Registry;
 
 use self::cold_start::ColdStarts;
@@ -22,17 +22,20 @@ use self::compression::Compression;
 use crate::assessment::{Assessment, Classification, Context};
 use crate::checkpoint::has_answer;
 use crate::clock::Clock;
+use crate::finding::Finding;
 use crate::health::{self, Health, HealthSettings};
 use crate::interval::{Interval, groups};
 use crate::metrics::Metrics;
 use crate::moves::Findings;
 use crate::queries::Windows;
+use crate::reason::{Clause, Reason};
 use crate::sides::{Side, Sides};
 use crate::signals::options::{settings_of, signals_of};
 use crate::signals::{
     CALLS, Comparison, FAILURES, LATENCY, OPEN_CALLS, RESTARTS, SUCCESSES, Signal, Source,
 };
-use crate::step::{self, MINUTE, Phase, Step, describe_time, interval_seconds};
+use crate::step::{self, MINUTE, Phase, Step, interval_seconds};
+use crate::wording::Wording;
 
 /// The time in which callers connect to a canary that has become ready, and report their calls.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(6);
@@ -76,6 +79,8 @@ pub(crate) struct Analysis {
 struct JudgedSignal {
     signal: &'static Signal,
     is_ignored: bool,
+    /// What the signal found in the last interval that this leader analyzed.
+    findings: Option<Vec<Finding>>,
     /// The comparison of both releases. `None` for the signal that [`Health`] answers.
     comparison: Option<Box<dyn Comparison>>,
 }
@@ -129,6 +134,7 @@ impl Analysis {
             JudgedSignal {
                 signal,
                 is_ignored: settings.is_ignored,
+                findings: None,
                 comparison: signal.start(settings, state.map_or(&[], |state| state)),
             }
         });
@@ -314,7 +320,7 @@ impl Analysis {
         canary: &Canary,
         instances: &[&Instance],
         ready: &Sides<Vec<&Instance>>,
-    ) -> Option<Finding> {
+    ) -> Option<Reason> {
         let is_down = moment.step.is_some()
             && ready.canary.is_empty()
             && !ready.control.is_empty()
@@ -331,19 +337,15 @@ impl Analysis {
             return None;
         }
 
-        let mut message = format!("{} {} has ", canary.service, canary.group);
-        message += &match instances {
-            [] => "lost all its instances".to_owned(),
-            _ => format!(
-                "had no ready instance for {}",
-                describe_time(&moment.rollout.plan, MINUTE)
-            ),
-        };
         let last_restart = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
-        if let Some(code) = last_restart.and_then(|restart| restart.exit.code) {
-            message += &format!(". The last exit code was {code}");
-        }
-        Some(Finding::new(Cause::CanaryGone, message))
+        let gone = Finding::CanaryGone {
+            has_instances: !instances.is_empty(),
+            exit_code: last_restart.and_then(|restart| restart.exit.code),
+        };
+        Some(Reason::new(
+            Cause::CanaryGone,
+            Clause::Found(canary.service.clone(), vec![gone]),
+        ))
     }
 
     /// Counts the time and the calls of an interval, and removes the failures of starts from it.
@@ -485,6 +487,8 @@ impl Analysis {
     /// Records the answers of all signals in the verdict and in the `findings`.
     fn compare(&mut self, context: &Context<'_>, interval: &Interval, findings: &mut Findings) {
         let results = self.assess_signals(context, interval);
+        let wording = Wording::new(&context.rollout.plan, context.canary);
+        let service = || context.canary.service.clone();
 
         // If instances have crashed, failed calls are probably only a symptom of that.
         let crashes = results
@@ -492,9 +496,9 @@ impl Analysis {
             .find(|(name, restarts)| {
                 *name == RESTARTS
                     && restarts.classification != Classification::NotJudged
-                    && !restarts.message.is_empty()
+                    && !restarts.findings.is_empty()
             })
-            .map(|(_, restarts)| restarts.message.clone());
+            .map(|(_, restarts)| restarts.findings.clone());
 
         let mut wrong_responses = 0.0;
         let mut control_loss = None;
@@ -505,7 +509,7 @@ impl Analysis {
             }
 
             let classification = assessment.classification;
-            let message = assessment.message;
+            let message = wording.message(&assessment.findings);
             let cause = match classification {
                 Classification::ServiceWorse | Classification::ServiceUnsettled => {
                     Cause::ServiceWorse
@@ -517,14 +521,13 @@ impl Analysis {
                 Some(crashes)
                     if name != RESTARTS && classification >= Classification::Suspected =>
                 {
-                    format!("{crashes}. Also, {message}")
+                    Reason::new(cause, Clause::Found(service(), crashes.clone()))
+                        .and(Clause::AlsoFound(service(), assessment.findings))
                 }
-                _ => message.clone(),
+                _ => Reason::new(cause, Clause::Found(service(), assessment.findings)),
             };
 
-            findings
-                .signals
-                .push((classification, Finding::new(cause, reason)));
+            findings.signals.push((classification, reason));
             self.verdict.signals.push(SignalResult {
                 name: name.to_owned(),
                 answer: classification.answer().into(),
@@ -539,8 +542,11 @@ impl Analysis {
         let problem =
             self.health
                 .worse_control(context, canary_fails, wrong_responses, control_loss);
-        self.verdict.control_problem = problem.clone().unwrap_or_default();
-        findings.worse_control = problem.map(|problem| Finding::new(Cause::ControlWorse, problem));
+        let problem = problem.map(Finding::Control);
+        self.verdict.control_problem = wording.message(problem.as_slice());
+        findings.worse_control = problem.map(|problem| {
+            Reason::new(Cause::ControlWorse, Clause::Found(service(), vec![problem]))
+        });
         findings.only_side_beyond = self.health.only_side_beyond(context);
     }
 
@@ -568,7 +574,7 @@ impl JudgedSignal {
             None => health.assess(context),
         };
         if self.signal.uses_served_calls(interval.origin) {
-            assessment.remark("this is from the metrics of the instances");
+            assessment.add(Finding::FromInstanceMetrics);
         }
 
         let is_count = matches!(
@@ -576,10 +582,9 @@ impl JudgedSignal {
             Source::Counts(..) | Source::Restarts(_) | Source::Responses(_)
         );
         if self.is_ignored {
-            let message = "the plan ignores it";
             assessment = Assessment {
                 metrics: assessment.metrics,
-                ..Assessment::new(Classification::NotJudged, message)
+                ..Assessment::new(Classification::NotJudged, Finding::Ignored)
             };
         } else if let Some(earlier) = earlier
             && earlier.answer() == SignalAnswer::Worse
@@ -589,7 +594,8 @@ impl JudgedSignal {
             // This count was already proven worse, and the step still runs, so no rollback was
             // possible. The proof stays valid, even if the faults have ended.
             assessment.classification = Classification::WorseCount;
-            assessment.message = earlier.message.clone();
+            let stored = || vec![Finding::Stored(earlier.message.clone())];
+            assessment.findings = self.findings.take().unwrap_or_else(stored);
             assessment.metrics = earlier.metrics.clone();
         } else if assessment.classification == Classification::TooFewCalls
             && context.rollout.plan.if_no_data == IfNoData::Continue
@@ -604,6 +610,8 @@ impl JudgedSignal {
             // Above the bake the releases have different loads, which may explain a worse mean.
             assessment.classification = Classification::WorseUnderLoad;
         }
+
+        self.findings = Some(assessment.findings.clone());
         assessment
     }
 }

@@ -6,6 +6,7 @@ use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Canary, Rollout};
 
 use crate::clock::Clock;
+use crate::finding::{Control, Finding};
 use crate::interval::Origin;
 use crate::metrics::release::Release;
 use crate::sides::Sides;
@@ -46,7 +47,7 @@ pub(crate) struct Context<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Assessment {
     pub(crate) classification: Classification,
-    pub(crate) message: String,
+    pub(crate) findings: Vec<Finding>,
     pub(crate) metrics: Vec<Metric>,
     /// An e-value: the evidence that the canary is worse in a count.
     pub(crate) evidence: f64,
@@ -62,7 +63,7 @@ pub(crate) struct Assessment {
 pub(crate) struct ControlLoss {
     /// The part of the control's calls that get such a response.
     pub(crate) part: f64,
-    pub(crate) message: String,
+    pub(crate) finding: Control,
 }
 
 /// The answer of a signal, in the detail that the table of moves needs. The variants are ordered by
@@ -91,11 +92,6 @@ pub(crate) enum Classification {
 }
 
 impl Context<'_> {
-    /// Such as "catalog v42".
-    pub(crate) fn name(&self) -> String {
-        format!("{} {}", self.canary.service, self.canary.group)
-    }
-
     /// Whether this is the first minute after a step back. A call counts when it ends, so the
     /// timeouts of the higher share still arrive, and the releases cannot be compared yet.
     pub(crate) fn is_after_step_back(&self) -> bool {
@@ -108,23 +104,16 @@ impl Context<'_> {
 }
 
 impl Assessment {
-    pub(crate) fn new(classification: Classification, message: impl Into<String>) -> Self {
+    pub(crate) fn new(classification: Classification, finding: impl Into<Finding>) -> Self {
         Self {
             classification,
-            message: message.into(),
+            findings: vec![finding.into()],
             ..Self::default()
         }
     }
 
-    /// Appends a sentence to the message. The sentence must begin in lower case. It is capitalized
-    /// unless it is the first one.
-    pub(crate) fn remark(&mut self, sentence: &str) {
-        match sentence.split_at_checked(1) {
-            Some((first, rest)) if !self.message.is_empty() => {
-                self.message.extend([". ", &first.to_uppercase(), rest]);
-            }
-            _ => self.message += sentence,
-        }
+    pub(crate) fn add(&mut self, finding: impl Into<Finding>) {
+        self.findings.push(finding.into());
     }
 }
 
@@ -154,24 +143,6 @@ pub(crate) fn metric(
         threshold,
         is_beyond: threshold.is_some() && values.canary > threshold,
     }
-}
-
-/// Formats a value for a message.
-pub(crate) fn format_value(unit: MetricUnit, value: f64) -> String {
-    match unit {
-        MetricUnit::Milliseconds if value < 1.0 => format!("{value:.2} ms"),
-        MetricUnit::Milliseconds => format!("{value:.1} ms"),
-        MetricUnit::Ratio => percent(value),
-        MetricUnit::Bytes if value >= 1e6 => format!("{:.0} MB", value / 1e6),
-        MetricUnit::Bytes => format!("{value:.0} bytes"),
-        MetricUnit::Count => format!("{value:.0}"),
-        MetricUnit::Unspecified if value > 0.0 && value < 0.01 => format!("{value:.6}"),
-        MetricUnit::Unspecified => format!("{value:.3}"),
-    }
-}
-
-pub(crate) fn percent(part: f64) -> String {
-    format!("{:.2}%", 100.0 * part)
 }
 
 /// The same threshold with a margin of at least one percentage point.

@@ -22,6 +22,7 @@ use crate::judge::Judge;
 use crate::metrics::ScrapeTarget;
 use crate::moves::Dependency;
 use crate::queries::{Queries, QueryTarget};
+use crate::reason::Reason;
 use crate::step::{MINUTE, interval_seconds};
 
 /// The time between two calls of [`Controller::tick`]. It may be longer, but not shorter.
@@ -250,6 +251,11 @@ impl Controller {
         if let Some(tracked) = self.rollouts.get_mut(&id) {
             tracked.refusal = Some(Finding::new(Cause::None, reason));
         }
+    }
+
+    /// The reason for the latest decision about a rollout.
+    pub fn reason(&self, id: Revision) -> Option<&Reason> {
+        Some(self.rollouts.get(&id)?.judge.reason())
     }
 
     /// The current checkpoint of a rollout.

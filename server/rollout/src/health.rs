@@ -15,20 +15,20 @@ use trimtab_load::table::Row;
 use trimtab_load::threshold::Threshold;
 use trimtab_load::window::Window;
 use trimtab_proto::v1::{Metric, MetricUnit};
-use trimtab_registry::rejection;
 use trimtab_registry::rollout::{Plan, SAFE_SHARE_MAX};
 use trimtab_registry::route::WHOLE;
 
 use self::baseline::Baseline;
 pub(crate) use self::baseline::CALLS_MIN;
 use self::successes::Successes;
-use crate::assessment::{Assessment, Classification, Context, format_value, metric};
+use crate::assessment::{Assessment, Classification, Context, metric};
+use crate::finding::{NoData, Service};
 use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::{MINUTE, Phase, SETTLING, describe_time, interval_seconds};
+use crate::step::{MINUTE, Phase, SETTLING, interval_seconds};
 
 /// The failure rate of the whole service, against its baseline.
 const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
@@ -69,9 +69,9 @@ pub(crate) struct State {
     /// The fraction of the control's calls without a success, while the control is worse in them.
     #[prost(double, tag = "4")]
     control_faults: f64,
-    /// The message that describes `control_faults`.
-    #[prost(string, tag = "5")]
-    control_problem: String,
+    /// Set while the control has more unsuccessful requests than the canary.
+    #[prost(message, optional, tag = "10")]
+    control_problem: Option<control::Unsuccessful>,
     /// The recent calls of both releases that had no success.
     #[prost(message, required, tag = "6")]
     recent_harm: Tally,
@@ -285,10 +285,13 @@ impl Health {
         }
 
         let metrics = self.metrics(values);
-        let message = describe_metric(context, metrics.iter().find(|metric| metric.is_beyond)?);
+        let finding = Service::BeyondBaseline {
+            share: context.step.share,
+            metric: metrics.iter().find(|metric| metric.is_beyond)?.clone(),
+        };
         Some(Assessment {
             metrics,
-            ..Assessment::new(Classification::Inconclusive, message)
+            ..Assessment::new(Classification::Inconclusive, finding)
         })
     }
 
@@ -298,54 +301,44 @@ impl Health {
             return self.assess_without_baseline(context);
         }
         if context.rollout.is_service_overruled {
-            let message = "an operator has promoted the rollout, so it steps back no more";
-            return Assessment::new(Classification::NotJudged, message);
+            return Assessment::new(Classification::NotJudged, Service::Overruled);
         }
 
         let worse = self
-            .describe_lasting_excess(context, MINUTE, QUARTER)
-            .or_else(|| self.describe_lasting_excess(context, SETTLING, MINUTE))
+            .find_lasting_excess(context, MINUTE, QUARTER)
+            .or_else(|| self.find_lasting_excess(context, SETTLING, MINUTE))
             .or_else(|| {
                 // Without a control, no other signal accumulates a low-traffic service's errors.
                 let third = self.window.iter().len() as u32 / 3;
                 let is_due = context.step.phase == Phase::Shipped && third > MINUTE;
-                is_due.then(|| self.describe_excess(context, 3 * third, third))?
+                is_due.then(|| self.find_excess(context, 3 * third, third))?
             });
         let recent_excess = || {
-            self.describe_excess(context, QUARTER, QUARTER)
-                .or_else(|| self.describe_excess(context, MINUTE, MINUTE))
+            self.find_excess(context, QUARTER, QUARTER)
+                .or_else(|| self.find_excess(context, MINUTE, MINUTE))
         };
 
-        let (classification, message) = match worse {
-            Some(worse) => (Classification::ServiceWorse, worse),
-            None => match recent_excess() {
-                Some(message) => (Classification::ServiceUnsettled, message),
-                None => (Classification::Passes, String::new()),
-            },
+        let assessment = if let Some(worse) = worse {
+            Assessment::new(Classification::ServiceWorse, worse)
+        } else if let Some(excess) = recent_excess() {
+            Assessment::new(Classification::ServiceUnsettled, excess)
+        } else {
+            Assessment::default()
         };
         Assessment {
             metrics: self.metrics(self.last(MINUTE)),
-            ..Assessment::new(classification, message)
+            ..assessment
         }
     }
 
     /// Without a baseline, only an outage can be found.
     fn assess_without_baseline(&self, context: &Context<'_>) -> Assessment {
-        if let Some(message) = self.describe_outage(context) {
-            return Assessment::new(Classification::ServiceWorse, message);
+        if let Some(finding) = self.find_outage(context) {
+            return Assessment::new(Classification::ServiceWorse, finding);
         }
 
-        let before = if context.rollout.is_bake() {
-            "the switch"
-        } else {
-            "the bake"
-        };
-        let message = format!(
-            "there is no baseline, because the control did not have {CALLS_MIN} calls, spread over \
-             at least {}, before {before}",
-            describe_time(&context.rollout.plan, SETTLING)
-        );
-        Assessment::new(Classification::NotJudged, message)
+        let finding = NoData::NoBaseline { needed: CALLS_MIN };
+        Assessment::new(Classification::NotJudged, finding)
     }
 
     /// The release that was beyond the thresholds of the baseline throughout the last minute, if
@@ -368,9 +361,9 @@ impl Health {
         self.lasts_a_minute(side, is_beyond).then_some(side)
     }
 
-    /// Describes a service that has failed most of its calls for a minute, in a bake that has no
+    /// Finds a service that has failed most of its calls for a minute, in a bake that has no
     /// control. That is too much for any baseline, so the bake must not pass without one.
-    fn describe_outage(&self, context: &Context<'_>) -> Option<String> {
+    fn find_outage(&self, context: &Context<'_>) -> Option<Service> {
         if !context.step.relies_on_baseline || self.settings.failures.is_ignored {
             return None;
         }
@@ -381,34 +374,28 @@ impl Health {
             && fails_most(failures)
             && context.elapsed >= MINUTE
             && fails_most(self.last(MINUTE).failures);
-        is_outage.then(|| {
-            format!(
-                "with {} at {}%, {:.0} of the last {:.0} calls to {} failed",
-                context.canary.group,
-                rejection::percent(context.step.share),
-                failures.total,
-                failures.calls,
-                context.canary.service,
-            )
+        is_outage.then_some(Service::Outage {
+            share: context.step.share,
+            failures,
         })
     }
 
-    /// Like [`Self::describe_excess`], but `None` until the window has `count` intervals.
-    fn describe_lasting_excess(
+    /// Like [`Self::find_excess`], but `None` until the window has `count` intervals.
+    fn find_lasting_excess(
         &self,
         context: &Context<'_>,
         count: u32,
         length: u32,
-    ) -> Option<String> {
+    ) -> Option<Service> {
         if self.window.last(count).len() < count as usize {
             return None;
         }
-        self.describe_excess(context, count, length)
+        self.find_excess(context, count, length)
     }
 
-    /// Describes a value that is beyond its threshold in the last `count` intervals, and in each
+    /// Finds a value that is beyond its threshold in the last `count` intervals, and in each
     /// part of them. A part has `length` intervals.
-    fn describe_excess(&self, context: &Context<'_>, count: u32, length: u32) -> Option<String> {
+    fn find_excess(&self, context: &Context<'_>, count: u32, length: u32) -> Option<Service> {
         let periods: Vec<_> = self.window.last(count).map(|period| period.all).collect();
         let parts: Vec<_> = periods
             .chunks(length as usize)
@@ -426,7 +413,10 @@ impl Health {
                 metric.is_beyond && is_clear && parts.iter().all(|part| part[*index].is_beyond)
             })?;
 
-        Some(describe_metric(context, &metric))
+        Some(Service::BeyondBaseline {
+            share: context.step.share,
+            metric,
+        })
     }
 
     /// Compares values with the baseline, which takes the place of the control.
@@ -500,19 +490,6 @@ impl Health {
         let sum = |side| Values::sum(minute.clone().map(|period| period.sides[side]));
         (minute.len() == MINUTE as usize).then(|| Sides::from_fn(sum))
     }
-}
-
-fn describe_metric(context: &Context<'_>, metric: &Metric) -> String {
-    let [now, of_baseline, threshold] = [metric.canary(), metric.control(), metric.threshold()]
-        .map(|value| format_value(metric.unit(), value));
-    format!(
-        "with {} at {}%, the {} of all calls to {} was {now}. Its baseline is {of_baseline}, and the \
-             threshold {threshold}",
-        context.canary.group,
-        rejection::percent(context.step.share),
-        metric.name,
-        context.canary.service,
-    )
 }
 
 impl Values {

@@ -1,8 +1,6 @@
 //! Judges one rollout: passes its intervals to the analysis of each service, keeps the times that
 //! the table of moves needs, and turns the table's decision into a move of the registry.
 
-mod summary;
-
 use std::time::Duration;
 
 use trimtab_load::history::History;
@@ -12,7 +10,6 @@ use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
@@ -23,9 +20,11 @@ use crate::metrics::ScrapeTarget;
 use crate::moves::Dependency;
 use crate::moves::{self, Action, Decided, Situation};
 use crate::queries::{Queries, QueryTarget};
+use crate::reason::{Clause, Reason};
 use crate::sides::Sides;
 use crate::signals::EVIDENCE_THRESHOLD;
 use crate::step::{self, LONG_WINDOW, MINUTE, Phase, Step, TREND, WAIT_MAX};
+use crate::wording::summary;
 
 /// How long a rollout can step back after it has shipped.
 const STEP_BACK_SECONDS: u32 = 3_600;
@@ -50,6 +49,7 @@ pub struct Judge {
     dependency: Option<SuspectedDependency>,
     /// Whether a dependency has made the service worse, and the service is not yet healthy again.
     is_in_outage: bool,
+    reason: Reason,
 }
 
 #[derive(Debug)]
@@ -76,6 +76,7 @@ impl Judge {
             awaits_callers: false,
             dependency: None,
             is_in_outage: false,
+            reason: Reason::default(),
         };
         judge.follow(rollout);
         judge
@@ -250,7 +251,18 @@ impl Judge {
 
     /// Decides on the next move. Call it once for each interval.
     pub fn decide(&mut self, registry: &Registry, rollout: &Rollout) -> (Move, Finding) {
-        let stay = (Move::Stay, Finding::default());
+        let (next_move, reason) = self.next_move(registry, rollout);
+        self.reason = reason;
+        (next_move, self.reason.render(rollout))
+    }
+
+    /// The reason for the move that [`Self::decide`] last returned.
+    pub fn reason(&self) -> &Reason {
+        &self.reason
+    }
+
+    fn next_move(&mut self, registry: &Registry, rollout: &Rollout) -> (Move, Reason) {
+        let stay = (Move::Stay, Reason::default());
         if !rollout.is_judged() {
             self.state.waits_for = None;
             return stay;
@@ -266,11 +278,11 @@ impl Judge {
             return stay;
         }
 
-        let ((action, finding), worse_control) = self.look_up(registry, rollout);
+        let ((action, reason), worse_control) = self.look_up(registry, rollout);
         let waits = matches!(action, Action::Wait(_) | Action::Hold);
-        self.state.waits_for = waits.then(|| finding_to_wire(&finding));
-        if let Some(finding) = self.end_of_analysis(registry, rollout, waits.then_some(&finding)) {
-            return (Move::Finalize, finding);
+        self.state.waits_for = waits.then(|| finding_to_wire(&reason.render(rollout)));
+        if let Some(reason) = self.end_of_analysis(registry, rollout, waits.then_some(&reason)) {
+            return (Move::Finalize, reason);
         }
 
         // Otherwise a bake that couldn't step back would pass in the first healthy minute after
@@ -290,18 +302,18 @@ impl Judge {
             && !std::mem::replace(&mut self.state.has_warned_of_canary, true)
             && matches!(rollout.state, State::Paused | State::Held)
         {
-            return (Move::Warn, finding);
+            return (Move::Warn, reason);
         }
 
         // Only the time after the planned end of the step counts as waiting, and so leads to a
         // hold.
-        let is_collecting = finding.cause == Cause::Analysis && self.is_collecting_calls(rollout);
+        let is_collecting = reason.cause == Cause::Analysis && self.is_collecting_calls(rollout);
         let is_late = self.is_late(rollout) && !is_collecting;
         if waits && is_late && rollout.state != State::Paused {
             self.state.waited_intervals += 1;
         }
 
-        self.choose_move(rollout, (action, finding), worse_control)
+        self.choose_move(rollout, (action, reason), worse_control)
     }
 
     /// Turns the decision of the table into a move of the registry, and records what later
@@ -309,49 +321,51 @@ impl Judge {
     fn choose_move(
         &mut self,
         rollout: &Rollout,
-        (action, finding): Decided,
-        worse_control: Option<Finding>,
-    ) -> (Move, Finding) {
-        let stay = (Move::Stay, Finding::default());
+        (action, reason): Decided,
+        worse_control: Option<Reason>,
+    ) -> (Move, Reason) {
+        let stay = (Move::Stay, Reason::default());
         let is_paused = rollout.state == State::Paused;
         let state = &mut self.state;
 
         match action {
             // The order of the arms matters: a paused rollout makes no move but a rollback.
-            Action::RollBack => (Move::RollBack, finding),
+            Action::RollBack => (Move::RollBack, reason),
             _ if is_paused => stay,
             Action::StepBack => {
-                state.step_back_reason.clone_from(&finding.message);
+                state.step_back_reason = reason.render(rollout).message;
                 state.is_trial = false;
-                (Move::StepBack, finding)
+                (Move::StepBack, reason)
             }
             Action::TryRollBack => {
-                state.step_back_reason.clone_from(&finding.message);
+                state.step_back_reason = reason.render(rollout).message;
                 state.is_trial = true;
-                (
-                    Move::TryRollBack,
-                    moves::add_sentences(finding, moves::TRIAL),
-                )
+                (Move::TryRollBack, reason.and(Clause::Trial))
             }
             Action::Return => {
                 if let Some(control) = worse_control {
                     state.is_way_back_broken = true;
-                    state.step_back_reason = control.message;
+                    state.step_back_reason = control.render(rollout).message;
                 }
-                (Move::Return, finding)
+                (Move::Return, reason)
             }
             Action::Advance => self.pass(rollout),
             _ if !state.has_warned && (worse_control.is_some() || state.is_way_back_broken) => {
                 state.has_warned = true;
-                let earlier = || Finding::new(Cause::ControlWorse, &state.step_back_reason);
+                let earlier = || {
+                    Reason::new(
+                        Cause::ControlWorse,
+                        Clause::Text(state.step_back_reason.clone()),
+                    )
+                };
                 (Move::Warn, worse_control.unwrap_or_else(earlier))
             }
-            Action::Hold => (Move::Hold, finding),
+            Action::Hold => (Move::Hold, reason),
             // A hold ends only when the windows are full. A new leader begins with empty windows,
             // in which nothing looks wrong even if the cause of the hold has not ended.
             Action::Run if rollout.state == State::Held && self.has_full_windows(rollout) => {
                 self.state.waited_intervals = 0;
-                (Move::Continue, Finding::default())
+                (Move::Continue, Reason::default())
             }
             Action::Run | Action::Wait(_) => stay,
         }
@@ -460,7 +474,7 @@ impl Judge {
     }
 
     /// Returns the decision of the table of moves, and the finding that a control is worse.
-    fn look_up(&self, registry: &Registry, rollout: &Rollout) -> (Decided, Option<Finding>) {
+    fn look_up(&self, registry: &Registry, rollout: &Rollout) -> (Decided, Option<Reason>) {
         let obstacle = |action| find_obstacle(registry, rollout, action);
         let state = &self.state;
         let step = self.step(rollout);
@@ -504,8 +518,8 @@ impl Judge {
         &self,
         registry: &Registry,
         rollout: &Rollout,
-        waits_for: Option<&Finding>,
-    ) -> Option<Finding> {
+        waits_for: Option<&Reason>,
+    ) -> Option<Reason> {
         let hour = step::intervals_of(&rollout.plan, STEP_BACK_SECONDS);
         let is_over = self
             .services
@@ -522,8 +536,8 @@ impl Judge {
             return None;
         }
         match waits_for {
-            Some(finding) if is_over => Some(finding.clone()),
-            _ => Some(Finding::default()),
+            Some(reason) if is_over => Some(reason.clone()),
+            _ => Some(Reason::default()),
         }
     }
 
@@ -573,9 +587,9 @@ impl Judge {
     }
 
     /// The move after a step that has passed: a planned pause, or the next step.
-    fn pass(&mut self, rollout: &Rollout) -> (Move, Finding) {
+    fn pass(&mut self, rollout: &Rollout) -> (Move, Reason) {
         let Some(step) = self.step(rollout) else {
-            return (Move::Advance, Finding::default());
+            return (Move::Advance, Reason::default());
         };
         if step.phase == Phase::Bake {
             for service in &mut self.services {
@@ -586,14 +600,17 @@ impl Judge {
         // After a step back, the steps that have had their pause do not pause again.
         let plan = &rollout.plan;
         let is_new = step.index == self.state.highest_step;
-        let passed = format!("the step at {}% has passed", percent(step.share));
         if is_new && plan.pause_for_checks && rollout.resumed_from == Cause::None {
-            let message = format!("{passed}, and waits for the check of the deploy job");
-            return (Move::Pause, Finding::new(Cause::Check, message));
+            return (
+                Move::Pause,
+                Reason::new(Cause::Check, Clause::AwaitsCheck(step.share)),
+            );
         }
         if is_new && plan.pause_at.contains(&step.share) && rollout.resumed_from != Cause::PauseAt {
-            let message = format!("{passed}, and --pause-at names it");
-            return (Move::Pause, Finding::new(Cause::PauseAt, message));
+            return (
+                Move::Pause,
+                Reason::new(Cause::PauseAt, Clause::PlannedPause(step.share)),
+            );
         }
 
         let message = if step.relies_on_baseline {
@@ -603,20 +620,23 @@ impl Judge {
         } else {
             String::new()
         };
-        (Move::Advance, Finding::new(Cause::None, message))
+        (
+            Move::Advance,
+            Reason::new(Cause::None, Clause::Text(message)),
+        )
     }
 }
 
 /// Asks the registry why an action is not possible now.
-fn find_obstacle(registry: &Registry, rollout: &Rollout, action: Action) -> Option<Finding> {
+fn find_obstacle(registry: &Registry, rollout: &Rollout, action: Action) -> Option<Reason> {
     let refusal = match action {
-        Action::Advance => return registry.check_next_step(rollout).err(),
+        Action::Advance => return registry.check_next_step(rollout).err().map(Reason::from),
         Action::Return => {
             let step = rollout.stepped_back_from?;
-            return registry.check_step(rollout, step).err();
+            return registry.check_step(rollout, step).err().map(Reason::from);
         }
         Action::StepBack => registry.check_step_back(rollout).err(),
         _ => registry.check_roll_back(rollout).err(),
     };
-    refusal.map(|refusal| Finding::new(Cause::ControlTooSmall, refusal.to_string()))
+    refusal.map(|refusal| Reason::new(Cause::ControlTooSmall, Clause::Text(refusal.to_string())))
 }

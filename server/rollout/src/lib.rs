@@ -4,7 +4,8 @@
 //!
 //! [`Controller`] turns the totals of all replicas into the calls of each interval. A [`Judge`] for
 //! each rollout compares them by the table of signals in `signals.rs`, and looks the answers up in
-//! the table of moves in `moves.rs`. The registry applies the move.
+//! the table of moves in `moves.rs`. The registry applies the move. Signals return typed
+//! [`finding`]s and the table a typed [`reason`], which `wording.rs` turns into messages.
 //!
 //! docs/concepts/rollouts.md describes the rules for users, and docs/internals/judge.md the
 //! statistics.
@@ -14,6 +15,7 @@ mod assessment;
 mod checkpoint;
 mod clock;
 mod controller;
+pub mod finding;
 mod forecast;
 mod health;
 mod interval;
@@ -21,12 +23,14 @@ mod judge;
 mod metrics;
 mod moves;
 mod queries;
+pub mod reason;
 mod settings;
 mod sides;
 mod signals;
 mod statistics;
 mod step;
 mod warm_up;
+mod wording;
 
 pub use checkpoint::{cause_to_wire, is_of_current_step, stored_checkpoint, watches_service};
 pub use controller::{Controller, Decision, TICK};

@@ -11,11 +11,12 @@
 
 use trimtab_load::causes::{LikelyCause, RecentChange};
 use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_registry::rollout::{Cause, Finding, IfHeld, IfNoData, Rollout, State};
+use trimtab_registry::rollout::{Cause, IfHeld, IfNoData, Rollout, State};
 
 use crate::assessment::Classification;
+use crate::reason::{Clause, Reason};
 use crate::sides::Side;
-use crate::step::{Phase, SETTLING, Step, TREND, WAIT_MAX, describe_time, wait_limit};
+use crate::step::{Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
 
 /// After so many steps back, a rollout waits for an operator.
 const STEPS_BACK_MAX: u32 = 3;
@@ -23,15 +24,12 @@ const STEPS_BACK_MAX: u32 = 3;
 /// A wait that does not become a hold, however long it lasts.
 const WAIT_WITHOUT_LIMIT: Action = Action::Wait(u32::MAX);
 
-pub(crate) const TRIAL: &str =
-    "The control has lost capacity, so the rollback is first tried at the first step";
-
 /// What the analysis has found about one service.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    pub(crate) signals: Vec<(Classification, Finding)>,
+    pub(crate) signals: Vec<(Classification, Reason)>,
     /// The finding that the control is the worse release, so that a rollback would do harm.
-    pub(crate) worse_control: Option<Finding>,
+    pub(crate) worse_control: Option<Reason>,
     /// The release that is beyond the thresholds of the baseline while the other one is not.
     pub(crate) only_side_beyond: Option<Side>,
 }
@@ -67,7 +65,7 @@ pub(crate) struct Situation<'a> {
     /// Whether the controls have the capacity to take all calls back.
     pub(crate) has_full_controls: bool,
     /// Asks the registry why an action is not possible now.
-    pub(crate) obstacle: &'a dyn Fn(Action) -> Option<Finding>,
+    pub(crate) obstacle: &'a dyn Fn(Action) -> Option<Reason>,
 }
 
 /// What a rollout does next.
@@ -89,11 +87,11 @@ pub(crate) enum Action {
 }
 
 /// An action with its reason.
-pub(crate) type Decided = (Action, Finding);
+pub(crate) type Decided = (Action, Reason);
 
 /// Decides on the next move.
 pub(crate) fn decide(situation: &Situation<'_>) -> Decided {
-    let (mut action, finding) = restrict(situation, table(situation));
+    let (mut action, reason) = restrict(situation, table(situation));
 
     // A wait becomes a hold when it exceeds its limit. A rollout that is already held stays held.
     let rollout = situation.rollout;
@@ -106,12 +104,12 @@ pub(crate) fn decide(situation: &Situation<'_>) -> Decided {
     // The plan can ask for a rollback instead of a hold. If the rollback is restricted too, the
     // hold remains.
     if action == Action::Hold && situation.prefers_rollback_to_hold() {
-        let (restricted, reason) = restrict(situation, (Action::RollBack, finding.clone()));
+        let (restricted, reason) = restrict(situation, (Action::RollBack, reason.clone()));
         if restricted == Action::RollBack {
             return (restricted, reason);
         }
     }
-    (action, finding)
+    (action, reason)
 }
 
 /// Returns the decision of the first row that applies.
@@ -135,8 +133,7 @@ fn control_is_worse(situation: &Situation<'_>) -> Option<Decided> {
         return None;
     }
 
-    let sentences = "So the rollout has undone its step back. A rollback may do harm";
-    Some((Action::Return, add_sentences(control, sentences)))
+    Some((Action::Return, control.and(Clause::StepBackUndone)))
 }
 
 /// The trial of a rollback is completed after a minute, unless row 1 has undone it.
@@ -148,11 +145,11 @@ fn rollback_is_on_trial(situation: &Situation<'_>) -> Option<Decided> {
         return None;
     }
 
-    let reason = Finding::new(Cause::Analysis, &past.step_back_reason);
+    let reason = Reason::new(Cause::Analysis, Clause::Text(past.step_back_reason.clone()));
     if situation.has_seen_a_minute {
         Some((Action::RollBack, reason))
     } else {
-        Some((WAIT_WITHOUT_LIMIT, add_sentences(reason, TRIAL)))
+        Some((WAIT_WITHOUT_LIMIT, reason.and(Clause::Trial)))
     }
 }
 
@@ -188,8 +185,7 @@ fn canary_is_worse_in_mean(situation: &Situation<'_>) -> Option<Decided> {
         return Some((Action::RollBack, worse));
     }
 
-    let sentence = "The step waits to see whether that improves";
-    Some((WAIT_WITHOUT_LIMIT, add_sentences(worse, sentence)))
+    Some((WAIT_WITHOUT_LIMIT, worse.and(Clause::MayBeWarmingUp)))
 }
 
 /// Row 4: the whole service is worse than its baseline. A step back tests whether the canary is the
@@ -198,7 +194,10 @@ fn service_is_worse(situation: &Situation<'_>) -> Option<Decided> {
     let rollout = situation.rollout;
     let mut worse = situation.find(Classification::ServiceWorse)?;
     if let Some(dependency) = situation.dependency {
-        worse = add_sentences(worse, &dependency.describe());
+        worse = worse.and(Clause::Dependency(
+            dependency.cause.clone(),
+            dependency.change.clone(),
+        ));
     }
 
     // A shipped release that has stepped back and is still above the share of the bake goes lower
@@ -211,13 +210,12 @@ fn service_is_worse(situation: &Situation<'_>) -> Option<Decided> {
     let is_control_untested =
         situation.is_above_repeated_bake() && !rollout.has_all_traffic() && !is_canary_alone;
     if rollout.step_back_target().is_none() || is_control_untested {
-        let sentence = if situation.is_stepped_back() && !rollout.has_shipped {
-            "A step back has not ended that, so the canary's share is not the cause. But the \
-             canary still runs: it may hold a lock, or run a job"
+        let clause = if situation.is_stepped_back() && !rollout.has_shipped {
+            Clause::StepBackDidNotHelp
         } else {
-            "The rollout waits at this step"
+            Clause::WaitsInPlace
         };
-        return Some((Action::Wait(WAIT_MAX), add_sentences(worse, sentence)));
+        return Some((Action::Wait(WAIT_MAX), worse.and(clause)));
     }
 
     // A dependency that began to fail after its own change is a more likely cause than the canary.
@@ -228,8 +226,7 @@ fn service_is_worse(situation: &Situation<'_>) -> Option<Decided> {
         .is_some_and(|dependency| dependency.change.is_some());
     if has_dependency_changed && !is_canary_alone && situation.past.dependency_intervals < WAIT_MAX
     {
-        let sentence = "So the rollout waits at this step";
-        return Some((WAIT_WITHOUT_LIMIT, add_sentences(worse, sentence)));
+        return Some((WAIT_WITHOUT_LIMIT, worse.and(Clause::WaitsForDependency)));
     }
 
     Some((Action::StepBack, worse))
@@ -242,12 +239,14 @@ fn stepped_back_too_often(situation: &Situation<'_>) -> Option<Decided> {
         return None;
     }
 
-    let reason = Finding::new(Cause::ServiceWorse, &past.step_back_reason);
-    let sentence = format!(
-        "That has made the rollout step back {} times, so the release is the likely cause",
-        past.steps_back
+    let reason = Reason::new(
+        Cause::ServiceWorse,
+        Clause::Text(past.step_back_reason.clone()),
     );
-    Some((Action::Hold, add_sentences(reason, &sentence)))
+    Some((
+        Action::Hold,
+        reason.and(Clause::SteppedBackTooOften(past.steps_back)),
+    ))
 }
 
 /// Row 5: the canary is suspected, but not proven worse. The step first waits. If the suspicion
@@ -286,9 +285,10 @@ fn baseline_is_missing(situation: &Situation<'_>) -> Option<Decided> {
     } else {
         WAIT_WITHOUT_LIMIT
     };
-    let message = "a bake above 50% needs a baseline from the previous release, and there is none. \
-                   To continue without one, bake again with --replace --if-no-data continue";
-    Some((action, Finding::new(Cause::Analysis, message)))
+    Some((
+        action,
+        Reason::new(Cause::Analysis, Clause::BaselineRequired),
+    ))
 }
 
 /// Row 6: a signal is inconclusive, calls are too few, or callers still use the earlier weights.
@@ -307,8 +307,7 @@ fn evidence_is_missing(situation: &Situation<'_>) -> Option<Decided> {
         return Some((wait, too_few));
     }
     if situation.awaits_callers {
-        let message = "callers that poll do not use the new weights yet";
-        return Some((wait, Finding::new(Cause::Analysis, message)));
+        return Some((wait, Reason::new(Cause::Analysis, Clause::AwaitsCallers)));
     }
     None
 }
@@ -319,50 +318,45 @@ fn nothing_is_wrong(situation: &Situation<'_>) -> Decided {
     let Situation { rollout, past, .. } = situation;
 
     if situation.is_stepped_back() && (situation.is_above_repeated_bake() || !rollout.has_shipped) {
-        let settling = describe_time(&rollout.plan, SETTLING);
         if past.healthy_intervals >= SETTLING {
-            let message = format!("the service has been within its thresholds for {settling}");
-            return (Action::Return, Finding::new(Cause::None, message));
+            return (Action::Return, Reason::new(Cause::None, Clause::Recovered));
         }
 
-        let message = format!(
-            "{}. The rollout returns when the service has been healthy for {settling}",
-            past.step_back_reason
+        let reason = Reason::new(
+            Cause::ServiceWorse,
+            Clause::Text(past.step_back_reason.clone()),
         );
-        return (
-            Action::Wait(WAIT_MAX),
-            Finding::new(Cause::ServiceWorse, message),
-        );
+        return (Action::Wait(WAIT_MAX), reason.and(Clause::AwaitsRecovery));
     }
 
     if situation.is_complete && rollout.is_live() {
-        (Action::Advance, Finding::default())
+        (Action::Advance, Reason::default())
     } else {
-        (Action::Run, Finding::default())
+        (Action::Run, Reason::default())
     }
 }
 
 /// Replaces an action that would do harm, or is not possible, with a wait or a hold in place.
-fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
+fn restrict(situation: &Situation<'_>, (action, reason): Decided) -> Decided {
     let plan = &situation.rollout.plan;
     let past = situation.past;
-    let verb = match action {
+    let refusal = match action {
         Action::Run | Action::Wait(_) | Action::Hold => {
-            return (action, finding);
+            return (action, reason);
         }
         Action::Advance | Action::Return => {
             return match (situation.obstacle)(action) {
                 Some(obstacle) => (Action::Wait(wait_limit(plan)), obstacle),
-                None => (action, finding),
+                None => (action, reason),
             };
         }
-        Action::StepBack => "does not step back",
-        Action::RollBack | Action::TryRollBack => "is not rolled back",
+        Action::StepBack => Clause::NoStepBack,
+        Action::RollBack | Action::TryRollBack => Clause::NoRollback,
     };
 
     // This is the action if the rollout cannot move back. An outage of the whole service often ends
     // by itself, so a rollout below 100% waits for that before it is held.
-    let in_place = if finding.cause == Cause::ServiceWorse && !situation.rollout.has_all_traffic() {
+    let in_place = if reason.cause == Cause::ServiceWorse && !situation.rollout.has_all_traffic() {
         Action::Wait(WAIT_MAX)
     } else {
         Action::Hold
@@ -373,62 +367,39 @@ fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
     // the pause.
     let needs_trial = action == Action::RollBack
         && !situation.has_full_controls
-        && finding.cause != Cause::CanaryGone
+        && reason.cause != Cause::CanaryGone
         && situation.rollout.step > Some(0)
         && situation.rollout.state != State::Paused;
 
-    let refuse = |instead: Action, finding: Finding, reason: &str| -> Decided {
-        let sentence = format!("It {verb}, because {reason}");
-        (instead, add_sentences(finding, &sentence))
-    };
+    let refuse = |instead, reason: Reason, because| (instead, reason.and(refusal(because)));
 
     if let Some(control) = situation.worse_control() {
-        return refuse(in_place, finding, &control.message);
+        return refuse(in_place, reason, control.clauses);
     }
     if past.is_way_back_broken && (action == Action::StepBack || needs_trial) {
-        let reason = "the control was worse in an earlier step back";
-        return refuse(in_place, finding, reason);
+        return refuse(in_place, reason, vec![Clause::ControlWasWorse]);
     }
     if plan.report_only {
-        return refuse(Action::Hold, finding, "of --report-only");
+        return refuse(Action::Hold, reason, vec![Clause::ReportOnly]);
     }
     if let Some(obstacle) = (situation.obstacle)(action) {
-        return refuse(Action::Hold, finding, &obstacle.message);
+        return refuse(Action::Hold, reason, obstacle.clauses);
     }
 
     if needs_trial {
-        (Action::TryRollBack, finding)
+        (Action::TryRollBack, reason)
     } else {
-        (action, finding)
-    }
-}
-
-/// Adds sentences to a finding. Two findings can share a sentence, and it is said only once.
-pub(crate) fn add_sentences(mut finding: Finding, sentences: &str) -> Finding {
-    for sentence in sentences.split(". ") {
-        if !finding.message.split(". ").any(|known| known == sentence) {
-            finding.message.extend([". ", sentence]);
-        }
-    }
-    Finding::new(finding.cause, finding.message)
-}
-
-impl Dependency {
-    fn describe(&self) -> String {
-        match &self.change {
-            Some(change) => format!("{}. {change}", self.cause),
-            None => self.cause.to_string(),
-        }
+        (action, reason)
     }
 }
 
 impl Findings {
     /// The reason of the first signal with this classification.
-    pub(crate) fn find(&self, classification: Classification) -> Option<Finding> {
+    pub(crate) fn find(&self, classification: Classification) -> Option<Reason> {
         self.signals
             .iter()
             .find(|(found, _)| *found == classification)
-            .map(|(_, finding)| finding.clone())
+            .map(|(_, reason)| reason.clone())
     }
 
     /// Whether only the control makes the service worse. Giving more calls to the canary then ends
@@ -441,14 +412,14 @@ impl Findings {
 impl Situation<'_> {
     /// The reason of the first signal with this classification. A service does not count while only
     /// its control does harm, because each wait would prolong that.
-    pub(crate) fn find(&self, classification: Classification) -> Option<Finding> {
+    pub(crate) fn find(&self, classification: Classification) -> Option<Reason> {
         self.services
             .iter()
             .filter(|service| !service.is_control_the_cause())
             .find_map(|service| service.find(classification))
     }
 
-    pub(crate) fn worse_control(&self) -> Option<Finding> {
+    pub(crate) fn worse_control(&self) -> Option<Reason> {
         self.services
             .iter()
             .find_map(|service| service.worse_control.clone())

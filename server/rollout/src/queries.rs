@@ -8,6 +8,7 @@ use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Plan;
 
+use crate::finding::QueryProblem;
 use crate::sides::Sides;
 use crate::step::OBSERVATIONS_MIN;
 
@@ -49,14 +50,7 @@ pub struct QueryTarget {
 pub(crate) struct Answer {
     pub(crate) name: String,
     pub(crate) must_not_fall: bool,
-    pub(crate) values: Result<Sides<f64>, Problem>,
-}
-
-/// Why a window has no values. The text completes a sentence whose subject is the query.
-#[derive(Clone, Debug)]
-pub(crate) enum Problem {
-    Failed(String),
-    Empty(String),
+    pub(crate) values: Result<Sides<f64>, QueryProblem>,
 }
 
 /// The windows of the queries of one service. Each begins where the last one has ended.
@@ -164,11 +158,10 @@ impl Windows {
         now_ms: u64,
     ) -> Option<QueryTarget> {
         let Some(query) = query else {
-            let problem = "is not in the file of --queries of the leader".to_owned();
             self.answers.push(Answer {
                 name: name.to_owned(),
                 must_not_fall: false,
-                values: Err(Problem::Failed(problem)),
+                values: Err(QueryProblem::Undefined),
             });
             return None;
         };
@@ -205,13 +198,13 @@ impl Windows {
         }
 
         let values = match result {
-            Err(error) => Err(Problem::Failed(format!("has failed: {error}"))),
+            Err(error) => Err(QueryProblem::Failed(error)),
             Ok([Some(canary), Some(control)]) => Ok(Sides::new(canary, control)),
             Ok([canary, _]) => {
                 // The message names the first release without a value. If the canary has a value,
                 // that is the control, at index 1.
                 let (group, _) = &target.requests[usize::from(canary.is_some())];
-                Err(Problem::Empty(format!("has returned no value for {group}")))
+                Err(QueryProblem::Empty(group.clone()))
             }
         };
         self.answers.push(Answer {

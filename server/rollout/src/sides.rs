@@ -4,19 +4,19 @@ use std::ops::{Index, IndexMut};
 
 /// One of the two releases of a service in a rollout.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Side {
+pub enum Side {
     Canary,
     Control,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Sides<T> {
-    pub(crate) canary: T,
-    pub(crate) control: T,
+pub struct Sides<T> {
+    pub canary: T,
+    pub control: T,
 }
 
 impl Side {
-    pub(crate) const BOTH: [Side; 2] = [Side::Canary, Side::Control];
+    pub const BOTH: [Side; 2] = [Side::Canary, Side::Control];
 
     pub(crate) fn other(self) -> Side {
         match self {

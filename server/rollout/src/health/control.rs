@@ -1,11 +1,12 @@
 //! Finds out whether the control is the worse release. The rollout must then not give it calls.
 
+use prost::Message;
 use trimtab_load::rate::CHANCE;
 use trimtab_load::threshold::Threshold;
-use trimtab_proto::v1::MetricUnit;
 
 use super::Health;
-use crate::assessment::{Classification, Context, ControlLoss, format_value, percent};
+use crate::assessment::{Classification, Context, ControlLoss};
+use crate::finding::Control;
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::{MINUTE, SETTLING};
@@ -25,6 +26,15 @@ const STEP_BACK_FAULTS: Threshold = Threshold::new(1.25, 0.01);
 const CHANCE_OF_REFUSAL: f64 = 0.2;
 const CHANCE_OF_UNDO: f64 = 0.01;
 
+/// Each release's rate of unsuccessful requests when the control was last found worse.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Unsuccessful {
+    #[prost(double, tag = "1")]
+    canary: f64,
+    #[prost(double, tag = "2")]
+    control: f64,
+}
+
 /// The calls of both releases in some intervals.
 #[derive(Clone, Copy)]
 struct Compared {
@@ -38,7 +48,7 @@ struct Compared {
 }
 
 impl Health {
-    /// Describes in what the control is worse than the canary, if it is.
+    /// Finds how the control is worse than the canary, if it is.
     ///
     /// If the `canary_fails`, the control's latency does not count, because a slow answer is better
     /// than an error.
@@ -52,7 +62,7 @@ impl Health {
         canary_fails: bool,
         wrong_responses: f64,
         loss: Option<ControlLoss>,
-    ) -> Option<String> {
+    ) -> Option<Control> {
         let canary: Tally = self
             .window
             .last(MINUTE)
@@ -60,25 +70,24 @@ impl Health {
             .sum();
         let harmed = canary.mean().unwrap_or(0.0) + wrong_responses;
         if let Some(loss) = loss.filter(|loss| loss.part > CONTROL_FAULTS.above(harmed)) {
-            return Some(loss.message);
+            return Some(loss.finding);
         }
 
-        let stored_problem = &self.state.control_problem;
-        let problem = if !stored_problem.is_empty() {
+        let problem = if let Some(Unsuccessful { canary, control }) = self.state.control_problem {
             let is_outweighed =
                 self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_TRAITS_MAX);
-            (!is_outweighed).then(|| stored_problem.clone())
+            (!is_outweighed).then(|| Control::Unsuccessful(Sides::new(canary, control)))
         } else if canary_fails {
             None
         } else {
-            self.slow_control(context)
+            self.slow_control()
         };
         problem.or_else(|| self.harm_of_step_back(context))
     }
 
-    /// The message, if the control was far slower than both its baseline and the canary for a whole
+    /// Checks whether the control was far slower than both its baseline and the canary for a whole
     /// minute. An idle control needs some time to warm up.
-    fn slow_control(&self, context: &Context<'_>) -> Option<String> {
+    fn slow_control(&self) -> Option<Control> {
         let latency = self
             .last_minute()?
             .map(|values| values.latency.mean())
@@ -89,20 +98,12 @@ impl Health {
         let lasts = self.lasts_a_minute(Side::Control, |quarter| {
             quarter.latency.mean().is_none_or(|mean| mean > threshold)
         });
-        (latency.control > threshold && lasts).then(|| {
-            let shown = latency.map(|value| format_value(MetricUnit::Milliseconds, value));
-            let canary = &context.canary.group;
-            let control = context.canary.control_names();
-            format!(
-                "the mean latency of {} {control} is {}, and that of {canary} {}",
-                context.canary.service, shown.control, shown.canary
-            )
-        })
+        (latency.control > threshold && lasts).then_some(Control::Slow { ms: latency })
     }
 
-    /// The message, if the step back itself has made more calls fail. The canary may have too few
+    /// Checks whether the step back itself has made more calls fail. The canary may have too few
     /// calls now to show that it is the better release.
-    fn harm_of_step_back(&self, context: &Context<'_>) -> Option<String> {
+    fn harm_of_step_back(&self, context: &Context<'_>) -> Option<Control> {
         let before = self.state.before_step_back?;
         // A shorter time is not compared, because faults can come in bursts.
         if context.clock.seen < MINUTE {
@@ -124,14 +125,9 @@ impl Health {
         let threshold = STEP_BACK_FAULTS.above(rate_before - usual_faults);
         let is_worse = counted.mean()? - usual_faults > threshold
             && counted.to_rate().chance_above(before.to_rate()) < CHANCE_OF_UNDO;
-        is_worse.then(|| {
-            format!(
-                "{} has had no success in {} of its calls since {} got more of them, and in {} before",
-                context.canary.service,
-                percent(self.unsuccessful(MINUTE).to_rate().part()),
-                context.canary.control_names(),
-                percent(before.to_rate().part()),
-            )
+        is_worse.then(|| Control::HarmfulStepBack {
+            before: before.to_rate().part(),
+            after: self.unsuccessful(MINUTE).to_rate().part(),
         })
     }
 
@@ -160,19 +156,13 @@ impl Health {
         let state = &mut self.state;
         if let Some(worse) = worse {
             state.control_faults = worse.harm.control.unwrap_or(0.0);
-            state.control_problem = format!(
-                "{} {} has no success in {} of its calls, and {} in {}",
-                context.canary.service,
-                context.canary.control_names(),
-                percent(worse.unsuccessful.control),
-                context.canary.group,
-                percent(worse.unsuccessful.canary),
-            );
+            let Sides { canary, control } = worse.unsuccessful;
+            state.control_problem = Some(Unsuccessful { canary, control });
         } else if let Some(canary) = minute.harm.canary
             && self.window.last(MINUTE).len() == MINUTE as usize
             && minute.harm.control.unwrap_or(state.control_faults) <= CONTROL_FAULTS.above(canary)
         {
-            state.control_problem.clear();
+            state.control_problem = None;
         }
     }
 

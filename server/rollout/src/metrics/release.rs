@@ -7,6 +7,7 @@ use trimtab_load::summary::median;
 use trimtab_registry::name::InstanceId;
 
 use super::instance::{Entry, Scraped};
+use crate::finding::{MetricsGap, NoData, ScrapeProblem};
 use crate::step::{LONG_WINDOW, MINUTE};
 
 /// A JVM is cold while it compiles for more than this part of its CPU time.
@@ -18,8 +19,8 @@ pub(crate) struct Release {
     pub(crate) instances: usize,
     /// Whether most scrapes have failed, or the last ones of an instance.
     is_silent: bool,
-    /// What is wrong with one instance, such as "instance a cannot be read: ...".
-    pub(crate) problem: Option<String>,
+    /// What is wrong with one instance.
+    pub(crate) problem: Option<ScrapeProblem>,
     /// Whether the problems concern most instances, so that the metrics cannot be used.
     pub(crate) is_unusable: bool,
     /// The sums over the instances in the whole window.
@@ -64,9 +65,7 @@ impl Release {
             release.is_silent |= instance.is_unreadable();
             if instance.has_several_workers() {
                 with_workers += 1;
-                release.problem = Some(format!(
-                    "instance {id} fall again and again. It may have several workers on one port"
-                ));
+                release.problem = Some(ScrapeProblem::CountersReset(id.clone()));
                 continue;
             }
             for (age, entry) in instance.window.last(intervals.min(LONG_WINDOW)).enumerate() {
@@ -92,7 +91,7 @@ impl Release {
         if let Some((_, id, error)) = errors.max_by_key(|(is_unreadable, ..)| *is_unreadable)
             && (release.is_silent || answered == 0 && with_workers == 0)
         {
-            release.problem = Some(format!("instance {id} cannot be read: {error}"));
+            release.problem = Some(ScrapeProblem::Unreadable(id.clone(), error.to_string()));
         }
 
         for metric in Metric::LEVELS {
@@ -117,26 +116,21 @@ impl Release {
     }
 
     /// The reason to suspect this canary, if it does not answer its scrapes and its control does.
-    pub(crate) fn silence(&self, control: &Release) -> Option<String> {
+    pub(crate) fn silence(&self, control: &Release) -> Option<NoData> {
         if !self.is_silent || control.instances == 0 || control.is_silent {
             return None;
         }
 
-        let problem = self.problem.as_ref()?;
-        Some(format!("the metrics of {problem}"))
+        self.problem.clone().map(NoData::Scrape)
     }
 
-    /// Ends a sentence about a service without reported calls.
-    pub(crate) fn advice_for_calls(&self, control: &Release) -> String {
+    /// Why the metrics of this canary and its control show no traffic.
+    pub(crate) fn gap(&self, control: &Release) -> MetricsGap {
         match self.problem.as_ref().or(control.problem.as_ref()) {
-            Some(problem) => format!(". The metrics of {problem}"),
-            None if self.instances.min(control.instances) == 0 => {
-                ", or give the instances of both releases --metrics".to_owned()
-            }
-            None if control.counts_calls => {
-                ". The metrics of its instances show no more calls than probes explain".to_owned()
-            }
-            None => ". The metrics of the control have no known series of calls: see `trimtab check SERVICE`".to_owned(),
+            Some(problem) => MetricsGap::Scrape(problem.clone()),
+            None if self.instances.min(control.instances) == 0 => MetricsGap::NotConfigured,
+            None if control.counts_calls => MetricsGap::OnlyProbes,
+            None => MetricsGap::NoRequestSeries,
         }
     }
 }

@@ -3,16 +3,16 @@
 use prost::Message;
 use trimtab_load::load::Load;
 use trimtab_proto::v1::MetricUnit;
-use trimtab_registry::plural::counted;
 use trimtab_registry::rollout::{IfNoData, SAFE_SHARE_MAX};
 
 use super::Comparison;
 use super::counts::quiet;
 use crate::assessment::{Assessment, Classification, Context, metric};
+use crate::finding::{Finding, NoData};
 use crate::interval::{Interval, Origin, Sample};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
-use crate::step::{DECAY, LONG_WINDOW, Phase, SETTLING, describe_time, intervals_of};
+use crate::step::{DECAY, LONG_WINDOW, Phase, SETTLING, intervals_of};
 
 /// A step needs so many calls to the canary, or more time.
 const CALLS_MIN: u64 = 20;
@@ -41,9 +41,9 @@ pub(super) struct Calls {
     /// began.
     #[prost(uint32, tag = "4")]
     short_intervals: u32,
-    /// The message that the canary serves too few calls. Empty if it serves enough.
-    #[prost(string, tag = "5")]
-    shortfall: String,
+    /// The value of `served` when it last fell short, while the canary is still suspected.
+    #[prost(message, optional, tag = "6")]
+    shortfall: Option<Tally>,
 }
 
 impl Comparison for Calls {
@@ -57,16 +57,19 @@ impl Comparison for Calls {
         self.count(context, interval);
 
         let metrics = &context.metrics;
-        let suspicion = metrics
+        let unreadable = metrics
             .canary
             .silence(&metrics.control)
-            .or_else(|| Some(self.shortfall.clone()).filter(|message| !message.is_empty()));
-        let mut assessment = match suspicion {
+            .map(Finding::NoData);
+        let shortfall = self.shortfall.map(|tally| Finding::BelowShare {
+            served: tally.total,
+            expected: tally.calls,
+        });
+        let mut assessment = match unreadable.or(shortfall) {
             _ if context.ready.canary.is_empty() => {
-                let message = format!("{} has no ready instance", context.name());
-                Assessment::new(Classification::Inconclusive, message)
+                Assessment::new(Classification::Inconclusive, Finding::NoReadyInstance)
             }
-            Some(message) => Assessment::new(Classification::Suspected, message),
+            Some(finding) => Assessment::new(Classification::Suspected, finding),
             None => silence(context)
                 .or_else(|| too_few(context))
                 .or_else(|| broken_counts(context))
@@ -122,18 +125,12 @@ impl Calls {
         let noise = 2.0 * self.variance.max(0.0).sqrt() + 3.0;
         if surplus < -noise {
             self.short_intervals += 1;
-            self.shortfall = format!(
-                "{} served {} where its share was {:.0}. Its calls may not end or not be \
-                 counted, or callers do not reach its instances or use an older route",
-                context.name(),
-                counted(self.served.total.round(), "call"),
-                self.served.calls,
-            );
+            self.shortfall = Some(self.served);
         } else if surplus > noise || self.short_intervals < SETTLING {
             // A short shortfall ends as soon as the calls are within the noise. After a shortfall
             // has lasted, only clearly enough calls end the suspicion.
             self.short_intervals = 0;
-            self.shortfall = String::new();
+            self.shortfall = None;
         }
     }
 }
@@ -151,42 +148,37 @@ fn begun_calls(sample: &Sample) -> f64 {
 
 fn silence(context: &Context<'_>) -> Option<Assessment> {
     let clock = &context.clock;
-    let service = &context.canary.service;
     let plan = &context.rollout.plan;
     if !clock.lacks_calls() {
         return None;
     }
 
     if clock.baseline_calls > 0.0 {
-        let message = format!(
-            "callers reported {} to {service} in the last {}, where {:.0} are usual",
-            counted(clock.silent_calls, "call"),
-            describe_time(plan, clock.silent),
-            (clock.baseline_calls * f64::from(clock.silent)).ceil(),
-        );
-        return Some(Assessment::new(Classification::TooFewCalls, message));
+        let finding = NoData::TrafficDropped {
+            requests: clock.silent_calls,
+            intervals: clock.silent,
+            usual: (clock.baseline_calls * f64::from(clock.silent)).ceil(),
+        };
+        return Some(Assessment::new(Classification::TooFewCalls, finding));
     }
 
-    let message = format!("no call to {service} was reported");
     if plan.if_no_data == IfNoData::Continue {
-        return Some(Assessment::new(Classification::NotJudged, message));
+        return Some(Assessment::new(
+            Classification::NotJudged,
+            NoData::NoTraffic,
+        ));
     }
 
-    let message = format!(
-        "{message}. Send calls through the client crate, gRPC or Envoy{}. For a service without \
-         either, the plan needs --if-no-data continue",
-        context
-            .metrics
-            .canary
-            .advice_for_calls(&context.metrics.control)
-    );
     // A service that has never had a call is held after five minutes, because no wait will help.
     let classification = if clock.silent > LONG_WINDOW - SETTLING {
         Classification::Suspected
     } else {
         Classification::TooFewCalls
     };
-    Some(Assessment::new(classification, message))
+    let Sides { canary, control } = &context.metrics;
+    let mut assessment = Assessment::new(classification, NoData::NoTraffic);
+    assessment.add(NoData::NoTrafficSource(canary.gap(control)));
+    Some(assessment)
 }
 
 /// The answer if the canary's calls come from scrapes that cannot be used. With several workers on
@@ -195,17 +187,8 @@ fn silence(context: &Context<'_>) -> Option<Assessment> {
 fn broken_counts(context: &Context<'_>) -> Option<Assessment> {
     let are_broken = context.origin == Origin::Instances && context.metrics.canary.is_unusable;
     are_broken.then(|| {
-        let problem = context
-            .metrics
-            .canary
-            .problem
-            .as_deref()
-            .unwrap_or("its instances cannot be read");
-        let message = format!(
-            "the calls of {} are not known: the metrics of {problem}",
-            context.name()
-        );
-        Assessment::new(Classification::NotJudged, message)
+        let finding = NoData::UnusableCounts(context.metrics.canary.problem.clone());
+        Assessment::new(Classification::NotJudged, finding)
     })
 }
 
@@ -233,14 +216,13 @@ fn too_few(context: &Context<'_>) -> Option<Assessment> {
             u64::from(!is_next_safe)
         };
     (calls < needed).then(|| {
-        let message = format!(
-            "{} had {} in this step, and needs {needed}",
-            context.name(),
-            counted(calls, "call")
-        );
-        let mut assessment = Assessment::new(Classification::TooFewCalls, message);
+        let finding = NoData::TooFewInStep {
+            requests: calls,
+            needed,
+        };
+        let mut assessment = Assessment::new(Classification::TooFewCalls, finding);
         if let Some(problem) = &context.metrics.canary.problem {
-            assessment.remark(&format!("the metrics of {problem}"));
+            assessment.add(NoData::Scrape(problem.clone()));
         }
         assessment
     })

@@ -9,7 +9,7 @@
 //! | inconclusive | the bake's overall rate is beyond the threshold, or not yet proven low |
 
 mod bake;
-mod describe;
+mod findings;
 pub(crate) mod quiet;
 
 use std::collections::BTreeMap;
@@ -19,17 +19,17 @@ use trimtab_load::methods::METHODS_MAX;
 use trimtab_load::rate::Fault;
 use trimtab_load::table::{Row, Table};
 use trimtab_load::window::Window;
-use trimtab_registry::plural::counted;
 
 use self::bake::Bake;
 use super::count::{Count, Totals};
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, with_one_point};
+use crate::finding::{Errors, Finding, NoData};
 use crate::interval::{Interval, Origin, faults_of};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
-use crate::statistics::tally::{Breakdown, PARTS_MAX, Tally, describe_part, is_set_of_users};
+use crate::statistics::tally::{Breakdown, PARTS_MAX, Tally, is_set_of_users};
 use crate::step::{DECAY, MINUTE, Phase};
 
 /// A checkpoint is stored often and must be small. So it keeps at most this many methods, and this
@@ -98,8 +98,7 @@ impl Comparison for Counts {
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         if context.is_after_step_back() {
-            let message = "calls from before the step back may still end";
-            return Assessment::new(Classification::NotJudged, message);
+            return Assessment::new(Classification::NotJudged, NoData::JustSteppedBack);
         }
 
         let (evidence_before, _) = self.evidence(context);
@@ -110,9 +109,9 @@ impl Comparison for Counts {
 
         let (evidence, method) = self.evidence(context);
         let mut assessment = if evidence >= EVIDENCE_THRESHOLD {
-            self.worse(context, method)
+            self.worse(method)
         } else if let Some(rare_method) = self.worse_rare_method(context) {
-            self.worse(context, Some(rare_method))
+            self.worse(Some(rare_method))
         } else {
             self.not_worse(context)
         };
@@ -311,45 +310,38 @@ impl Counts {
         Some(method)
     }
 
-    fn worse(&self, context: &Context<'_>, method: Option<&str>) -> Assessment {
+    fn worse(&self, method: Option<&str>) -> Assessment {
         let method = method.or_else(|| self.main_method());
-        let mut assessment = self.describe(context, Classification::WorseCount, method);
+        let mut assessment = self.report(Classification::WorseCount, method);
 
         let count = method
             .and_then(|method| self.state.methods.get(method))
             .unwrap_or(&self.state.all);
         if count.all_steps.total > count.step.canary.all.total {
-            let Tally { total, calls } = count.all_steps;
-            assessment.remark(&format!(
-                "with the earlier steps, the proof has {total:.0} of {calls:.0} calls"
-            ));
+            assessment.add(Errors::WithEarlierSteps(count.all_steps));
         }
 
         if self.fault == Fault::Failure && self.unreachable > 0 {
-            let calls = counted(self.unreachable, "call");
-            assessment.remark(&format!("{calls} could use none of its instances"));
+            assessment.add(Errors::Unreachable(self.unreachable));
         }
         let identities = self.identities.iter().filter(|(_, faults)| **faults > 0);
         if let Some((identity, _)) = identities.max_by_key(|(_, faults)| **faults) {
-            assessment.remark(&format!("the caller that reported most is {identity}"));
+            assessment.add(Errors::TopCaller(identity.clone()));
         }
 
         if self.fault != Fault::Failure {
-            let option = match method {
-                Some(method) => format!("'{}:{method}'", self.name),
-                None => self.name.to_owned(),
-            };
-            assessment.remark(&format!(
-                "if that is intended, start the rollout with --ignore {option}"
-            ));
+            assessment.add(Finding::CanIgnore {
+                signal: self.name,
+                detail: method.map(str::to_owned),
+            });
         }
         assessment
     }
 
     fn not_worse(&self, context: &Context<'_>) -> Assessment {
         let step = &self.state.all.step;
-        let mut assessment = if let Some(message) = self.faulty_instance(context) {
-            Assessment::new(Classification::Suspected, message)
+        let mut assessment = if let Some(suspicion) = self.faulty_instance(context) {
+            suspicion
         } else if self.minute().is_clearly_beyond() {
             let classification = if context.step.phase > Phase::Bake
                 && self.last_minute.is_full()
@@ -359,22 +351,18 @@ impl Counts {
             } else {
                 Classification::Inconclusive
             };
-            return self.describe(context, classification, self.main_method());
+            return self.report(classification, self.main_method());
         } else if let Some(missing) = self.missing_for_bake(context) {
             missing
         } else if step.canary.all.calls == 0.0 {
-            let message = match context.calls.canary {
-                0 => format!("no call to {} was reported", context.name()),
-                1 => format!("the only call to {} does not count", context.name()),
-                calls => format!("none of the {calls} calls to {} counts", context.name()),
-            };
-            Assessment::new(Classification::NotJudged, message)
+            let excluded = context.calls.canary;
+            Assessment::new(
+                Classification::NotJudged,
+                NoData::NoCanaryRequests { excluded },
+            )
         } else if self.fault == Fault::Failure && (quiet::is_quiet(context) || step.excess() > 0.0)
         {
-            Assessment::new(
-                Classification::Passes,
-                quiet::describe_bound(step.canary.all),
-            )
+            Assessment::new(Classification::Passes, Errors::UpperBound(step.canary.all))
         } else {
             Assessment::default()
         };
@@ -385,17 +373,11 @@ impl Counts {
                 .canary
                 .worst()
                 .filter(|part| step.canary.without(*part).mean() <= metric.threshold);
-            assessment.remark(&match worst {
-                Some(part) => format!("it is within the threshold without {}", describe_part(part)),
-                None => "chance can explain that it is beyond the threshold".to_owned(),
-            });
+            assessment.add(worst.map_or(Errors::WithinNoise, Errors::WithinThresholdWithout));
         }
         let cold = context.cold_failures;
         if self.fault == Fault::Failure && cold > 0 {
-            assessment.remark(&format!(
-                "the judge leaves out {} among the first calls of new instances",
-                counted(cold, "failure")
-            ));
+            assessment.add(Errors::ColdStartsExcluded(cold));
         }
 
         assessment.metrics.push(metric);
@@ -405,17 +387,17 @@ impl Counts {
     fn missing_for_bake(&self, context: &Context<'_>) -> Option<Assessment> {
         let step = &self.state.all.step;
         if context.step.relies_on_baseline {
-            bake::excess(context, self.fault, step)
+            bake::excess(self.fault, step)
         } else if context.step.phase != Phase::Bake {
             None
-        } else if let Some(excess) = bake::excess(context, self.fault, step) {
+        } else if let Some(excess) = bake::excess(self.fault, step) {
             Some(excess)
         } else if self.fault != Fault::Failure {
             None
         } else if quiet::is_quiet(context) {
             quiet::missing_calls(context, step)
         } else {
-            self.state.bake.missing_proof(context, step)
+            self.state.bake.missing_proof(step)
         }
     }
 

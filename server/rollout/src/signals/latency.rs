@@ -17,7 +17,8 @@ use self::tail::Tails;
 use super::Comparison;
 use super::means::Verdict;
 use super::series::{Compared, Measured, Observation, Rule, Scope, Series};
-use crate::assessment::{Assessment, Classification, Context, format_value};
+use crate::assessment::{Assessment, Classification, Context};
+use crate::finding::{Caveat, NoData, Quantity};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
 use crate::sides::Sides;
@@ -109,7 +110,7 @@ impl Comparison for Latency {
         comparisons.extend(methods.filter_map(|(name, series)| {
             let rule = Rule {
                 name: name.to_string(),
-                subject: format!("mean latency for `{name}`"),
+                quantity: Quantity::MethodLatency(name.to_string()),
                 scope: Scope::Method,
                 ..detail.clone()
             };
@@ -121,10 +122,8 @@ impl Comparison for Latency {
             compared.metric.canary() > compared.metric.threshold() - mean.allowance
                 && !compared.metric.is_beyond
         });
-        let obstacle =
-            "the canary is slower, but its JVM still compiles. Its extra CPU time explains that";
         self.verdict
-            .judge(context, comparisons, is_cold.then(|| obstacle.to_owned()))
+            .judge(comparisons, is_cold.then_some(NoData::StillCompiling))
     }
 }
 
@@ -188,13 +187,18 @@ impl Latency {
         let threshold = self.settings.threshold.at_least(Threshold::new(ratio, 0.0));
         Rule {
             allowance: compile_ms(context).unwrap_or(0.0),
-            ..Rule::new("mean", "mean latency", MetricUnit::Milliseconds, threshold)
+            ..Rule::new(
+                "mean",
+                Quantity::Latency,
+                MetricUnit::Milliseconds,
+                threshold,
+            )
         }
     }
 
     /// One instance is not the release. So the mean is at most inconclusive if it would be within
     /// its threshold without the slowest instance.
-    fn leave_out_worst_instance(&self, mean: &mut Compared, outlier: Option<String>) {
+    fn leave_out_worst_instance(&self, mean: &mut Compared, outlier: Option<Caveat>) {
         if mean.classification < Classification::Inconclusive {
             return;
         }
@@ -205,14 +209,13 @@ impl Latency {
         let without_worst = Sides::new(factor * mean.metric.canary(), mean.metric.control());
 
         if !mean.rule.is_beyond(without_worst) {
-            let otherwise = || "it is within the threshold without its slowest instance".to_owned();
             mean.classification = Classification::Inconclusive;
-            mean.remark = Some(outlier.unwrap_or_else(otherwise));
+            mean.remark = Some(outlier.unwrap_or(Caveat::OnlySlowestInstance));
         }
     }
 
     /// Names an instance of the canary that is proven to be slower than the others.
-    fn slow_instance(&self, context: &Context<'_>) -> Option<String> {
+    fn slow_instance(&self, context: &Context<'_>) -> Option<Caveat> {
         let window = &self.step.instances;
         // The instance takes the place of the canary, and the other instances that of the control.
         let means = |latencies: &Breakdown, part| {
@@ -242,40 +245,29 @@ impl Latency {
             .iter()
             .map(|instance| instance.id())
             .find(|id| instance_part(id) == part)?;
-        let slowest = format_value(MetricUnit::Milliseconds, slowest);
-        let others = format_value(MetricUnit::Milliseconds, others);
-        Some(format!(
-            "instance {id} takes {slowest}, and the other instances {others}. To go on without it: \
-             trimtab instance drain {} {id}",
-            context.canary.service
-        ))
+        Some(Caveat::SlowInstance {
+            instance: id.clone(),
+            own_ms: slowest,
+            others_ms: others,
+        })
     }
 
     /// Without latencies, the calls in flight give an estimate by Little's law. One open stream can
     /// raise it far, so it never rolls a release back.
     fn judge_estimate(&mut self, context: &Context<'_>, detail: Rule) -> Assessment {
-        let caveat = "that is estimated from the calls in flight, which open streams raise too";
         let rule = Rule {
             name: "estimated mean".to_owned(),
-            subject: "estimated mean latency".to_owned(),
-            caveat: Some((Classification::Inconclusive, caveat.to_owned())),
+            quantity: Quantity::EstimatedLatency,
+            caveat: Some((Classification::Inconclusive, Caveat::Estimated)),
             ..detail
         };
         let estimate = self.step.estimate.compare(context, &rule);
 
         let obstacle = match context.origin {
-            Origin::Callers => estimate.is_some().then_some(
-                "these callers report no latencies. An estimate from the calls in flight misses \
-                 small slowdowns, and open streams can hide any. Instances with --metrics can \
-                 report them",
-            ),
-            _ => Some("the metrics have no latency: see `trimtab check SERVICE`"),
+            Origin::Callers => estimate.is_some().then_some(NoData::NoLatencyReports),
+            _ => Some(NoData::NoLatencySeries),
         };
-        self.verdict.judge(
-            context,
-            estimate.into_iter().collect(),
-            obstacle.map(str::to_owned),
-        )
+        self.verdict.judge(estimate.into_iter().collect(), obstacle)
     }
 }
 

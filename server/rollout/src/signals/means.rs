@@ -7,7 +7,8 @@ use trimtab_load::methods::METHODS_MAX;
 
 use super::Comparison;
 use super::series::{Compared, Rule, Scope, Series};
-use crate::assessment::{Assessment, Classification, Context, format_value};
+use crate::assessment::{Assessment, Classification, Context};
+use crate::finding::{Finding, Mean, NoData};
 use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::sides::Sides;
@@ -18,7 +19,7 @@ use crate::step::Phase;
 const METHODS_SHOWN: usize = 3;
 
 /// The source of a signal: its means in one interval, or the reason why it cannot be judged.
-pub(crate) type Observe = fn(&Context<'_>, &Interval, &Settings) -> Result<Vec<Observed>, String>;
+pub(crate) type Observe = fn(&Context<'_>, &Interval, &Settings) -> Result<Vec<Observed>, NoData>;
 
 /// When a signal counts.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -87,7 +88,7 @@ impl Comparison for Means {
         let is_due = context.step.phase == Phase::Bake && context.is_time_over();
         let obstacle = obstacle.or_else(|| {
             let is_early = self.decides == Decides::AtEndOfBake && !is_due;
-            is_early.then(|| "it decides at the end of the bake".to_owned())
+            is_early.then_some(NoData::BakeNotOver)
         });
 
         let compared = match obstacle {
@@ -98,7 +99,7 @@ impl Comparison for Means {
                 .filter_map(|(rule, series)| series.compare(context, rule))
                 .collect(),
         };
-        self.verdict.judge(context, compared, obstacle)
+        self.verdict.judge(compared, obstacle)
     }
 }
 
@@ -112,25 +113,24 @@ impl Verdict {
     /// the step takes precedence over the obstacle.
     pub(super) fn judge(
         &self,
-        context: &Context<'_>,
         mut comparisons: Vec<Compared>,
-        obstacle: Option<String>,
+        obstacle: Option<NoData>,
     ) -> Assessment {
         comparisons.sort_by_key(|compared| Reverse(compared.classification));
         let obstacle = obstacle.or_else(|| {
-            let reason = "both releases need successful calls in 10 intervals of this step";
-            (!comparisons.iter().any(|compared| compared.has_enough)).then(|| reason.to_owned())
+            (!comparisons.iter().any(|compared| compared.has_enough))
+                .then_some(NoData::TooFewIntervals)
         });
 
         let mut assessment = match (comparisons.first(), obstacle) {
             (Some(first), ..) if first.classification > Classification::NotJudged => {
-                self.describe(context, first)
+                self.report(first)
             }
             (_, Some(obstacle)) => Assessment::new(Classification::NotJudged, obstacle),
-            (first, None) => Assessment::new(
-                first.map_or(Classification::Passes, |first| first.classification),
-                "",
-            ),
+            (first, None) => Assessment {
+                classification: first.map_or(Classification::Passes, |first| first.classification),
+                ..Assessment::default()
+            },
         };
 
         // Single methods get no remarks. Among 20 methods, some are always beyond their threshold
@@ -141,12 +141,12 @@ impl Verdict {
         if assessment.classification <= Classification::NotJudged {
             for compared in &others {
                 if let Some(remark) = explain_remark(compared) {
-                    assessment.remark(&remark);
+                    assessment.add(remark);
                 }
             }
         }
         if assessment.classification == Classification::Passes {
-            assessment.remark(&rare_methods(&methods));
+            assessment.findings.extend(rare_methods(&methods));
         }
 
         let shown = comparisons.iter().enumerate().filter(|(index, compared)| {
@@ -157,62 +157,41 @@ impl Verdict {
         assessment
     }
 
-    fn describe(&self, context: &Context<'_>, compared: &Compared) -> Assessment {
+    fn report(&self, compared: &Compared) -> Assessment {
         let Compared { rule, metric, .. } = compared;
-        let [canary, control, threshold] = [metric.canary(), metric.control(), metric.threshold()]
-            .map(|value| format_value(rule.unit, value));
-        let message = format!(
-            "the {} of {} is {canary}, and that of {} {control}. The threshold is {threshold}",
-            rule.subject,
-            context.name(),
-            context.canary.control_names(),
-        );
-        let mut assessment = Assessment::new(compared.classification, message);
+        let beyond = Mean::Beyond(rule.quantity.clone(), metric.clone());
+        let mut assessment = Assessment::new(compared.classification, beyond);
 
-        let option = match rule.scope {
-            Scope::Method => format!("--ignore '{}:{}'", self.signal, rule.name),
-            _ => format!(
-                "a higher --threshold for {0}, or with --ignore {0}",
-                self.signal
-            ),
-        };
-        assessment.remark(&match &compared.remark {
-            Some(remark) => remark.clone(),
-            None if compared.classification < Classification::WorseMean => {
-                "more calls must show whether that is chance".to_owned()
-            }
-            None => format!("if that is intended, start the rollout with {option}"),
+        let signal = self.signal;
+        assessment.add(match &compared.remark {
+            Some(caveat) => Mean::Caveat(caveat.clone()).into(),
+            None if compared.classification < Classification::WorseMean => Finding::NotSignificant,
+            None if rule.scope == Scope::Method => Finding::CanIgnore {
+                signal,
+                detail: Some(rule.name.clone()),
+            },
+            None => Finding::CanRaiseThreshold { signal },
         });
         assessment
     }
 }
 
-/// A sentence about a mean that does not stop the step, if the mean has a remark.
-fn explain_remark(compared: &Compared) -> Option<String> {
-    let remark = compared.remark.as_ref()?;
-    let result = if compared.classification == Classification::NotJudged {
-        "is not judged, because"
+/// The caveat on a mean that doesn't stop the step, if there is one.
+fn explain_remark(compared: &Compared) -> Option<Mean> {
+    let caveat = compared.remark.clone()?;
+    let quantity = compared.rule.quantity.clone();
+    Some(if compared.classification == Classification::NotJudged {
+        Mean::Skipped(quantity, caveat)
     } else if compared.metric.is_beyond {
-        "is beyond its threshold, but"
+        Mean::Excused(quantity, caveat)
     } else {
-        "passes, and"
-    };
-    Some(format!("the {} {result} {remark}", compared.rule.subject))
+        Mean::Passes(quantity, caveat)
+    })
 }
 
-/// Names the methods that had too few calls. Empty without any.
-fn rare_methods(methods: &[&Compared]) -> String {
-    let mut rare = methods.iter().filter(|compared| !compared.has_enough);
-    let names: Vec<&str> = rare
-        .by_ref()
-        .take(METHODS_SHOWN)
-        .map(|compared| compared.rule.name.as_str())
-        .collect();
-    let named = names.join(", ");
-
-    match rare.count() {
-        _ if named.is_empty() => named,
-        0 => format!("there were too few calls to judge {named}"),
-        more => format!("there were too few calls to judge {named}, and {more} more"),
-    }
+/// The methods that had too few requests to compare.
+fn rare_methods(methods: &[&Compared]) -> Option<Finding> {
+    let rare = methods.iter().filter(|compared| !compared.has_enough);
+    let names: Vec<_> = rare.map(|compared| compared.rule.name.clone()).collect();
+    (!names.is_empty()).then(|| Mean::RareMethods(names).into())
 }

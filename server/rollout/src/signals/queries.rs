@@ -11,8 +11,8 @@ use super::Comparison;
 use super::means::{Decides, Means, Observed};
 use super::series::Rule;
 use crate::assessment::{Assessment, Classification, Context};
+use crate::finding::{NoData, Quantity, QueryProblem};
 use crate::interval::Interval;
-use crate::queries::Problem;
 use crate::settings::Settings;
 use crate::statistics::tally::Tally;
 use crate::step::{OBSERVATIONS_MIN, Phase};
@@ -34,7 +34,7 @@ struct Windows {
     /// that case.
     can_be_worse: bool,
     /// The problem of the last window, if it had no values.
-    problem: Option<Problem>,
+    problem: Option<QueryProblem>,
 }
 
 impl Queries {
@@ -46,7 +46,7 @@ impl Queries {
     }
 
     /// Why a query keeps the step from passing.
-    fn obstacle(&self, context: &Context<'_>, name: &str) -> Option<String> {
+    fn obstacle(&self, context: &Context<'_>, name: &str) -> Option<QueryProblem> {
         let Windows {
             count,
             can_be_worse,
@@ -55,15 +55,12 @@ impl Queries {
 
         let is_bake = context.step.phase == Phase::Bake;
         match problem {
-            Some(Problem::Failed(problem)) => Some(problem),
-            Some(Problem::Empty(problem)) if is_bake => Some(problem),
-            _ if is_bake && context.is_time_over() && count < OBSERVATIONS_MIN => Some(format!(
-                "has had values in {count} windows, and needs {OBSERVATIONS_MIN}"
-            )),
-            _ if is_bake && count > 0 && !can_be_worse => Some(
-                "is 0 for the control, so it cannot fall. Check the names of its metrics"
-                    .to_owned(),
-            ),
+            Some(QueryProblem::Undefined | QueryProblem::Failed(_)) => problem,
+            Some(_) if is_bake => problem,
+            _ if is_bake && context.is_time_over() && count < OBSERVATIONS_MIN => {
+                Some(QueryProblem::TooFewWindows(count))
+            }
+            _ if is_bake && count > 0 && !can_be_worse => Some(QueryProblem::CannotFall),
             _ => None,
         }
     }
@@ -93,7 +90,7 @@ impl Comparison for Queries {
             && assessment.classification < Classification::WorseMean
         {
             assessment.classification = Classification::Inconclusive;
-            assessment.message = format!("the query `{name}` {obstacle}");
+            assessment.findings = vec![NoData::Query(name.clone(), obstacle).into()];
         }
         assessment
     }
@@ -103,14 +100,14 @@ fn observe(
     _: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
-) -> Result<Vec<Observed>, String> {
+) -> Result<Vec<Observed>, NoData> {
     let observed = interval.answers.iter().filter_map(|answer| {
         let name = &answer.name;
         let values = answer.values.as_ref().ok()?;
-        let subject = format!("value of the query `{name}`");
+        let quantity = Quantity::Query(name.clone());
         let rule = Rule {
             must_not_fall: answer.must_not_fall,
-            ..Rule::new(name, &subject, MetricUnit::Unspecified, settings.threshold)
+            ..Rule::new(name, quantity, MetricUnit::Unspecified, settings.threshold)
         };
         let sides = values.map(|value| Tally::new(value, 1.0).into());
         Some(Observed { rule, sides })

@@ -11,6 +11,7 @@ use trimtab_proto::v1::MetricUnit;
 use super::means::Observed;
 use super::series::{Rule, Scope};
 use crate::assessment::{Classification, Context};
+use crate::finding::{Caveat, NoData, Quantity};
 use crate::interval::Interval;
 use crate::metrics::release::Release;
 use crate::settings::Settings;
@@ -57,32 +58,27 @@ struct LevelCheck {
 }
 
 /// The observed means, or the reason why there are none.
-type Observations = Result<Vec<Observed>, String>;
+type Observations = Result<Vec<Observed>, NoData>;
 
 pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = releases(context)?;
     let rates = releases.map(|release| release.window.calls / release.seconds);
     let load = rates.canary / rates.control;
     if !has_series(releases, Metric::Cpu) {
-        return Err("a release has no series of its CPU time".to_owned());
+        return Err(NoData::NoCpuSeries);
     }
     if !(1.0 / LOAD_FACTOR..=LOAD_FACTOR).contains(&load) {
-        return Err(format!(
-            "each instance of the canary has {load:.1} times the calls of one of the control"
-        ));
+        return Err(NoData::UnequalLoad(load));
     }
 
     let mut rule = Rule::new(
         "CPU for a call",
-        "CPU time for each call",
+        Quantity::Cpu,
         MetricUnit::Milliseconds,
         settings.threshold,
     );
     if releases.canary.is_compiling() {
-        rule.caveat = Some((
-            Classification::NotJudged,
-            "its JVM still compiles".to_owned(),
-        ));
+        rule.caveat = Some((Classification::NotJudged, Caveat::Compiling));
     }
 
     Ok(vec![observe(rule, releases, |release| {
@@ -103,9 +99,7 @@ pub(super) fn outgoing_calls(
     let sides = &interval.outgoing;
     let scraped = scraped_outgoing_calls(context, settings);
     if sides.canary.is_empty() || sides.control.is_empty() {
-        return scraped.map_err(|reason| {
-            format!("{reason}, and not both releases report calls of their own")
-        });
+        return scraped.map_err(|reason| NoData::NoOutgoingReports(Box::new(reason)));
     }
 
     let mut observed = scraped.unwrap_or_default();
@@ -160,10 +154,7 @@ fn scraped_outgoing_calls(context: &Context<'_>, settings: &Settings) -> Observa
         }));
     }
 
-    require_any(
-        observed,
-        "the releases have no known series of outgoing calls in common",
-    )
+    require_any(observed, NoData::NoOutgoingSeries)
 }
 
 /// Looks for leaks. A level is worse only if it is high and still rises, so that a pool or a cache
@@ -179,27 +170,21 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
         );
         let noun = metric.noun();
         let rise = check.rise_min.max(levels.control.now / 10.0);
-        let mut rule = Rule::new(noun, &format!("level of {noun}"), check.unit, threshold);
+        let mut rule = Rule::new(noun, Quantity::Level(noun), check.unit, threshold);
         rule.ages = 1;
 
         let level = levels.canary;
         if level.now - level.first <= rise {
-            rule.caveat = Some((Classification::Passes, "it does not rise".to_owned()));
+            rule.caveat = Some((Classification::Passes, Caveat::NotRising));
         } else if level.now - level.recent <= rise / 4.0 {
-            rule.caveat = Some((
-                Classification::Inconclusive,
-                "it may have stopped rising".to_owned(),
-            ));
+            rule.caveat = Some((Classification::Inconclusive, Caveat::MayHaveLeveledOff));
         }
 
         let sides = levels.map(|level| Tally::new(level.now, 1.0).into());
         Some(Observed { rule, sides })
     });
 
-    require_any(
-        observed.collect(),
-        "the releases have no series of files, threads or memory in common",
-    )
+    require_any(observed.collect(), NoData::NoLevelSeries)
 }
 
 pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
@@ -215,21 +200,21 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
             Sides {
                 canary: None,
                 control: None,
-            } => "neither release has that counter",
+            } => Caveat::NoCounter,
             Sides {
                 canary: None,
                 control: Some(1.0..),
-            } if !counter.must_not_fall => "only the control has that counter",
+            } if !counter.must_not_fall => Caveat::CounterOnlyInControl,
             _ => return observed,
         };
-        observed.rule.caveat = Some((Classification::NotJudged, missing.to_owned()));
+        observed.rule.caveat = Some((Classification::NotJudged, missing));
         observed
     });
     Ok(observed.collect())
 }
 
 /// The metrics of both releases, or the reason why they cannot be compared.
-fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a Release>, String> {
+fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a Release>, NoData> {
     let releases = context.metrics.as_ref();
     let mut unusable = Side::BOTH
         .into_iter()
@@ -238,19 +223,13 @@ fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a Release>, String> 
 
     let instances = releases.map(|release| release.instances);
     let reason = if instances.canary == 0 && instances.control == 0 {
-        "the instances have no --metrics".to_owned()
+        NoData::NoMetrics(None)
     } else if instances.canary == 0 {
-        format!(
-            "the instances of {} have no --metrics",
-            context.canary.group
-        )
+        NoData::NoMetrics(Some(Side::Canary))
     } else if let Some(problem) = problem {
-        format!("the metrics of {problem}")
+        NoData::Scrape(problem.clone())
     } else if instances.control == 0 {
-        format!(
-            "the instances of {} have no --metrics",
-            context.canary.control_names()
-        )
+        NoData::NoMetrics(Some(Side::Control))
     } else {
         return Ok(releases);
     };
@@ -278,7 +257,7 @@ fn per_call(
 fn per_call_rule(name: &str, threshold: Threshold) -> Rule {
     Rule::new(
         name,
-        &format!("number of {name} for each call"),
+        Quantity::PerRequest(name.to_owned()),
         MetricUnit::Unspecified,
         threshold,
     )
@@ -289,7 +268,7 @@ fn failed_rule(noun: &str, threshold: Threshold) -> Rule {
     let threshold = Threshold::new(threshold.ratio, FAILED_MARGIN);
     Rule::new(
         &name,
-        &format!("rate of {name}"),
+        Quantity::ErrorRate(noun.to_owned()),
         MetricUnit::Ratio,
         threshold,
     )
@@ -309,9 +288,9 @@ fn detail(rule: Rule, tallies: Sides<Tally>) -> Observed {
 }
 
 /// Fails with the reason `otherwise` if nothing was observed.
-fn require_any(observed: Vec<Observed>, otherwise: &str) -> Observations {
+fn require_any(observed: Vec<Observed>, otherwise: NoData) -> Observations {
     if observed.is_empty() {
-        Err(otherwise.to_owned())
+        Err(otherwise)
     } else {
         Ok(observed)
     }

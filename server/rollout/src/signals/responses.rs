@@ -4,7 +4,7 @@
 //! Callers sample the responses, and report which usual traits each sample lacks. For each method,
 //! status and trait, that is a count like the failed calls, with the same sequential test.
 
-mod describe;
+mod findings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,7 @@ use trimtab_proto::calls::method::OTHER;
 use super::count::Count;
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, ControlLoss};
+use crate::finding::Control;
 use crate::interval::{Interval, Sample};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
@@ -167,20 +168,20 @@ impl Comparison for Responses {
             _ => find(&|count| count.is_rare_and_worse(context)),
         };
         let assessment = if let Some(worse) = worse {
-            self.describe_loss(context, Classification::WorseCount, *worse)
-        } else if let Some(message) = self.faulty_instance(context) {
-            Assessment::new(Classification::Suspected, message)
+            self.report_loss(Classification::WorseCount, *worse)
+        } else if let Some(suspicion) = self.faulty_instance() {
+            suspicion
         } else if let Some(unclear) = find(&|count| count.step.is_clearly_beyond()) {
-            self.describe_loss(context, Classification::Inconclusive, *unclear)
+            self.report_loss(Classification::Inconclusive, *unclear)
         } else {
-            self.describe_samples(context)
+            self.report_samples()
         };
 
         Assessment {
             evidence,
             must_store: evidence > evidence_before.max(STORED_EVIDENCE_MIN),
             wrong_responses: self.step.wrong.mean().unwrap_or(0.0),
-            control_loss: self.control_loss(context),
+            control_loss: self.control_loss(),
             ..assessment
         }
     }
@@ -301,14 +302,17 @@ impl Responses {
     }
 
     /// Sums up the traits that the control has lost.
-    fn control_loss(&self, context: &Context<'_>) -> Option<ControlLoss> {
+    fn control_loss(&self) -> Option<ControlLoss> {
         let first = self.lost_by_control().next()?;
         let parts = self
             .lost_by_control()
             .filter_map(|lost| Some(lost.control.mean()? * lost.part_of_calls.mean()?));
         Some(ControlLoss {
             part: parts.sum(),
-            message: describe::loss_of_control(context, &first.method, &first.name),
+            finding: Control::Lost {
+                method: first.method,
+                feature: first.name,
+            },
         })
     }
 

@@ -11,6 +11,7 @@ use trimtab_registry::rollout::Restart;
 
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, metric};
+use crate::finding::Finding;
 use crate::interval::Interval;
 use crate::sides::{Side, Sides};
 use crate::step::{self, LONG_WINDOW, Phase};
@@ -102,7 +103,7 @@ impl Comparison for Restarts {
         Assessment {
             metrics,
             evidence,
-            ..Assessment::new(classification, describe(context, &canary, control.len()))
+            ..Assessment::new(classification, finding(context, &canary, control.len()))
         }
     }
 }
@@ -148,20 +149,7 @@ fn by_instance<'a>(restarts: &[&'a Restart]) -> BTreeMap<&'a InstanceId, usize> 
     counts
 }
 
-fn describe(context: &Context<'_>, canary: &[&Restart], of_control: usize) -> String {
-    let times = |count| {
-        if count == 1 {
-            "once".to_owned()
-        } else {
-            format!("{count} times")
-        }
-    };
-    let ids: Vec<_> = by_instance(canary).into_keys().collect();
-    let instances = match ids[..] {
-        [only] => format!("instance {only}"),
-        ref several => format!("{} instances", several.len()),
-    };
-
+fn finding(context: &Context<'_>, canary: &[&Restart], of_control: usize) -> Finding {
     let problem = context
         .instances
         .canary
@@ -169,16 +157,10 @@ fn describe(context: &Context<'_>, canary: &[&Restart], of_control: usize) -> St
         .find_map(|instance| instance.problem());
     let code = canary.iter().rev().find_map(|restart| restart.exit.code);
 
-    format!(
-        "{instances} of {} ended {} without a drain, and those of {} {}{}{}",
-        context.name(),
-        times(canary.len()),
-        context.canary.control_names(),
-        times(of_control),
-        code.map(|code| format!(". The last exit code was {code}"))
-            .unwrap_or_default(),
-        problem
-            .map(|problem| format!(". {problem}"))
-            .unwrap_or_default(),
-    )
+    Finding::Restarts {
+        instances: by_instance(canary).into_keys().cloned().collect(),
+        restarts: Sides::new(canary.len(), of_control),
+        exit_code: code,
+        problem,
+    }
 }

@@ -10,9 +10,10 @@ use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit};
 
 use crate::assessment::{Classification, Context, metric};
+use crate::finding::{Caveat, Quantity};
 use crate::sides::{Side, Sides};
 use crate::statistics::sign_test;
-use crate::statistics::tally::{Breakdown, Part, Tally, describe_part};
+use crate::statistics::tally::{Breakdown, Part, Tally};
 use crate::step::{LONG_WINDOW, OBSERVATIONS_MIN, TREND};
 use crate::warm_up;
 
@@ -41,8 +42,7 @@ struct ChanceLimits {
 pub(super) struct Rule {
     /// The name of the mean in the verdict.
     pub(super) name: String,
-    /// The name of the mean in a sentence.
-    pub(super) subject: String,
+    pub(super) quantity: Quantity,
     pub(super) unit: MetricUnit,
     pub(super) threshold: Threshold,
     pub(super) must_not_fall: bool,
@@ -52,7 +52,7 @@ pub(super) struct Rule {
     /// An amount that is added to the threshold of a mean that must not rise.
     pub(super) allowance: f64,
     /// The highest classification that the mean can have now, and the reason.
-    pub(super) caveat: Option<(Classification, String)>,
+    pub(super) caveat: Option<(Classification, Caveat)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -73,7 +73,7 @@ pub(super) struct Compared {
     /// Whether the window has enough observations to show a difference.
     pub(super) has_enough: bool,
     /// Why the classification is not what the values suggest.
-    pub(super) remark: Option<String>,
+    pub(super) remark: Option<Caveat>,
 }
 
 /// The values that [`Rule::compare`] needs.
@@ -118,10 +118,15 @@ pub(super) struct View<'a> {
 
 impl Rule {
     /// Creates the rule of a mean over all calls that must not rise.
-    pub(super) fn new(name: &str, subject: &str, unit: MetricUnit, threshold: Threshold) -> Rule {
+    pub(super) fn new(
+        name: &str,
+        quantity: Quantity,
+        unit: MetricUnit,
+        threshold: Threshold,
+    ) -> Rule {
         Rule {
             name: name.to_owned(),
-            subject: subject.to_owned(),
+            quantity,
             unit,
             threshold,
             must_not_fall: false,
@@ -179,7 +184,7 @@ impl Rule {
         context: &Context<'_>,
         measured: &impl Measured,
         values: Sides<f64>,
-    ) -> (Classification, Option<String>) {
+    ) -> (Classification, Option<Caveat>) {
         let observations: Vec<_> = measured
             .observations(self.threshold_of(values))
             .into_iter()
@@ -201,10 +206,7 @@ impl Rule {
         } else if chance < inconclusive {
             Classification::Inconclusive
         } else {
-            return (
-                Classification::Passes,
-                Some("chance can explain that".to_owned()),
-            );
+            return (Classification::Passes, Some(Caveat::Noise));
         };
         (classification, None)
     }
@@ -311,7 +313,7 @@ impl Series {
 
         let mut rest = rule.compare(context, &best_view)?;
         if !rest.metric.is_beyond {
-            rest.remark = Some(format!("these values are without {}", describe_part(part)));
+            rest.remark = Some(Caveat::Without(part));
         }
         Some(rest)
     }

@@ -14,22 +14,21 @@ use super::means::Observed;
 use super::options::settings_of;
 use super::series::{Rule, Scope};
 use crate::assessment::{Classification, Context};
+use crate::finding::{Caveat, NoData, Quantity};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
 use crate::sides::Sides;
 use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::interval_seconds;
 
-const NO_REPORTS: &str = "only callers report this, and these do not";
-
 /// The calls in flight. Those of the control are scaled to the calls of the canary.
 pub(super) fn open_calls(
     context: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
-) -> Result<Vec<Observed>, String> {
+) -> Result<Vec<Observed>, NoData> {
     if context.origin == Origin::Instances {
-        return Err(NO_REPORTS.to_owned());
+        return Err(NoData::NoInFlightReports);
     }
     if interval.calls() == 0 {
         return Ok(Vec::new());
@@ -56,7 +55,7 @@ pub(super) fn open_calls(
     Ok(vec![Observed {
         rule: Rule::new(
             "open calls",
-            "number of open calls",
+            Quantity::InFlight,
             MetricUnit::Count,
             threshold,
         ),
@@ -69,12 +68,12 @@ pub(super) fn size(
     context: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
-) -> Result<Vec<Observed>, String> {
+) -> Result<Vec<Observed>, NoData> {
     let Sides { canary, control } = interval.sides.as_ref().map(|sample| &sample.table);
     if context.origin != Origin::Callers
         || interval.sides.control.load.calls > 0 && control.calls() == 0
     {
-        return Err("only the client crate and Envoy report the size of responses".to_owned());
+        return Err(NoData::NoSizeReports);
     }
 
     let methods: BTreeSet<_> = canary
@@ -95,10 +94,10 @@ pub(super) fn size(
             must_not_fall: true,
             scope: Scope::Method,
             caveat: is_compressed(method)
-                .then(|| (Classification::Passes, "it is compressed now".to_owned())),
+                .then_some((Classification::Passes, Caveat::NewlyCompressed)),
             ..Rule::new(
                 method,
-                &format!("mean response size for `{method}`"),
+                Quantity::ResponseSize(method.to_string()),
                 MetricUnit::Bytes,
                 settings.threshold,
             )

@@ -17,11 +17,11 @@ const CALLS_EPSILON: f64 = 1e-6;
 
 /// A total, such as faults or milliseconds, and the calls that it is from.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct Tally {
+pub struct Tally {
     #[prost(double, tag = "1")]
-    pub(crate) total: f64,
+    pub total: f64,
     #[prost(double, tag = "2")]
-    pub(crate) calls: f64,
+    pub calls: f64,
 }
 
 /// Names one instance, or one set of sticky users. A set has its own number, and an instance has a
@@ -46,15 +46,6 @@ pub(crate) fn instance_part(id: &InstanceId) -> Part {
 
 pub(crate) fn is_set_of_users(part: Part) -> bool {
     part < BUCKET_SETS.into()
-}
-
-/// Names a part in a sentence that begins with "without".
-pub(crate) fn describe_part(part: Part) -> String {
-    if is_set_of_users(part) {
-        format!("the sticky users whose bucket ends in {part}")
-    } else {
-        "its worst instance".to_owned()
-    }
 }
 
 // === impl Tally ===

@@ -3,9 +3,10 @@
 use prost::Message;
 use trimtab_load::rate::Fault;
 use trimtab_load::threshold::Threshold;
-use trimtab_registry::plural::counted;
 
-use crate::assessment::{Assessment, Classification, Context, percent};
+use crate::assessment::{Assessment, Classification};
+use crate::finding::{Errors, Finding, NoData};
+use crate::sides::Sides;
 use crate::signals::count::Totals;
 use crate::statistics::sequential_test::Tolerance;
 use crate::statistics::tally::Breakdown;
@@ -30,7 +31,7 @@ pub(super) struct Bake {
 ///
 /// Differences below [`MARGIN_MIN`] are tolerated. Waiting for those too held 4% of identical
 /// releases at 10 requests per second.
-pub(super) fn excess(context: &Context<'_>, fault: Fault, step: &Totals) -> Option<Assessment> {
+pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
     let canary = step.canary.without_outlier();
     let control = step.control;
 
@@ -38,18 +39,14 @@ pub(super) fn excess(context: &Context<'_>, fault: Fault, step: &Totals) -> Opti
     let is_beyond =
         Some(rate) > step.threshold() && rate > control.mean().unwrap_or(0.0) + MARGIN_MIN;
     (is_beyond || fault == Fault::Failure && rate >= 0.5).then(|| {
-        let message = format!(
-            "{} {} {:.0} of {:.0} calls, and {} {:.0} of {:.0}. More calls must show whether that is chance",
-            context.name(),
-            fault.verb(),
-            canary.total,
-            canary.calls,
-            context.canary.control_names(),
-            control.total,
-            control.calls,
+        let counts = Sides::new(canary, control);
+        let mut assessment = Assessment::new(
+            Classification::Inconclusive,
+            Errors::Elevated { fault, counts },
         );
-Assessment::new(Classification::Inconclusive, message)
-})
+        assessment.add(Finding::NotSignificant);
+        assessment
+    })
 }
 
 impl Bake {
@@ -82,7 +79,7 @@ impl Bake {
 
     /// The answer while the proof is not complete. It is complete when an upper confidence bound of
     /// the canary's failure rate is within the allowed rate.
-    pub(super) fn missing_proof(&self, context: &Context<'_>, step: &Totals) -> Option<Assessment> {
+    pub(super) fn missing_proof(&self, step: &Totals) -> Option<Assessment> {
         let all = self.failures.all;
         let rest = self.failures.without_outlier();
 
@@ -92,37 +89,37 @@ impl Bake {
             return None;
         }
 
-        let name = context.name();
-        let control = context.canary.control_names();
         // Without any call, `allowed` is 0.5, which says nothing. The smallest margin is assumed
         // then.
         let margin = if all.calls > 0.0 { allowed } else { MARGIN_MIN };
         let calls = step.canary.all.calls;
         // By the rule of three, this many calls are needed even if none of them fails.
         let needed = 3.0 / margin.max(MARGIN_MIN);
-        let [canary_rate, control_rate] =
-            [step.canary.all, step.control].map(|side| percent(side.mean().unwrap_or(0.0)));
-        let failed =
-            format!("{name} failed {canary_rate} of its calls, and {control} {control_rate}");
+        let rates =
+            Sides::new(step.canary.all, step.control).map(|side| side.mean().unwrap_or(0.0));
 
-        let (classification, message) = if rest.mean() > Some(allowed) {
-            let message = format!("{failed}. The bake allows {}", percent(allowed));
-            (Classification::Inconclusive, message)
-        } else if calls < needed {
-            let had = counted(calls.round(), "call");
-            let message = format!("{name} had {had}, and the bake needs at least {needed:.0}");
-            (Classification::TooFewCalls, message)
+        if rest.mean() > Some(allowed) {
+            let finding = Errors::AboveBakeLimit {
+                rates,
+                limit: allowed,
+            };
+            return Some(Assessment::new(Classification::Inconclusive, finding));
+        }
+
+        let finding = if calls < needed {
+            Finding::NoData(NoData::TooFewInBake {
+                requests: calls,
+                needed,
+            })
         } else if all.calls == 0.0 {
-            let message = format!("{control} had no call to compare {name} with");
-            (Classification::TooFewCalls, message)
+            Finding::NoData(NoData::NoControlRequests)
         } else {
-            let message = format!(
-                "{failed}. Its true rate may be {}, and the bake waits until that is below {}",
-                percent(rest.upper_bound()),
-                percent(allowed)
-            );
-            (Classification::TooFewCalls, message)
+            Finding::Errors(Errors::NotProvenLow {
+                rates,
+                upper_bound: rest.upper_bound(),
+                limit: allowed,
+            })
         };
-        Some(Assessment::new(classification, message))
+        Some(Assessment::new(Classification::TooFewCalls, finding))
     }
 }

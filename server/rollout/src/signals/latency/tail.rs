@@ -8,6 +8,7 @@ use trimtab_load::load::Load;
 use trimtab_proto::latency::Latencies;
 
 use crate::assessment::Context;
+use crate::finding::{Caveat, Quantity};
 use crate::sides::{Side, Sides};
 use crate::signals::series::{Compared, Measured, Rule};
 use crate::step::LONG_WINDOW;
@@ -61,7 +62,7 @@ impl Tails {
             .filter_map(move |(name, rank)| {
                 let rule = Rule {
                     name: name.to_owned(),
-                    subject: format!("{name} latency"),
+                    quantity: Quantity::Percentile(name),
                     ..rule.clone()
                 };
                 let compare = |left_out: f64| {
@@ -92,7 +93,7 @@ impl Tails {
                 let left_out = (added / (whole.metric.threshold() - plain.control)).max(0.0);
                 let mut rest = compare(left_out)?;
                 if !rest.metric.is_beyond {
-                    rest.remark = Some("the mix of methods or one user explains that".to_owned());
+                    rest.remark = Some(Caveat::RequestMix);
                 }
 
                 // An operator compares the verdict with a dashboard, so it shows the true

@@ -10,7 +10,7 @@ use crate::signals::options::signals_of;
 use crate::signals::{FAILURES, RESPONSES, Signal};
 
 /// Says which signals all services have passed in the bake, and then what is not known.
-pub(super) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
+pub(crate) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
     let bakes: Option<Vec<_>> = services
         .iter()
         .map(|service| service.bake.as_ref())
@@ -115,7 +115,7 @@ pub(super) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> Stri
 }
 
 /// The message of a bake that has compared only the whole service with its baseline.
-pub(super) fn describe_whole_service(services: &[Analysis]) -> String {
+pub(crate) fn describe_whole_service(services: &[Analysis]) -> String {
     let sentences = services.iter().map(|Analysis { verdict, .. }| {
         match (unjudged_service(verdict), verdict.canary_calls) {
             (Some(reason), _) => format!("its calls were NOT judged: {reason}"),

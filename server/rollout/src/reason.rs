@@ -1,0 +1,65 @@
+//! Why a rollout moves, waits or is held.
+
+use trimtab_load::causes::{LikelyCause, RecentChange};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::rollout::{self, Cause};
+
+use crate::finding::Finding;
+
+/// The explanation for a decision.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Reason {
+    /// The category that the registry stores.
+    pub cause: Cause,
+    /// What was found, followed by what the rollout does about it.
+    pub clauses: Vec<Clause>,
+}
+
+/// One part of a [`Reason`]. Shares are in basis points.
+#[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "`wording` has the message for every variant")]
+pub enum Clause {
+    Found(ServiceName, Vec<Finding>),
+    /// Findings that are probably a symptom of the preceding ones.
+    AlsoFound(ServiceName, Vec<Finding>),
+    Dependency(LikelyCause, Option<RecentChange>),
+    WaitsForDependency,
+    WaitsInPlace,
+    MayBeWarmingUp,
+    BaselineRequired,
+    AwaitsCallers,
+    AwaitsCheck(u32),
+    PlannedPause(u32),
+    AwaitsRecovery,
+    Recovered,
+    Trial,
+    StepBackUndone,
+    StepBackDidNotHelp,
+    SteppedBackTooOften(u32),
+    /// The rollout would step back, but for these obstacles.
+    NoStepBack(Vec<Clause>),
+    /// The rollout would roll back, but for these obstacles.
+    NoRollback(Vec<Clause>),
+    ControlWasWorse,
+    ReportOnly,
+    /// A message that comes from the registry or from stored verdicts, and is already worded.
+    Text(String),
+}
+
+impl Reason {
+    pub(crate) fn new(cause: Cause, clause: Clause) -> Self {
+        let clauses = vec![clause];
+        Self { cause, clauses }
+    }
+
+    pub(crate) fn and(mut self, clause: Clause) -> Self {
+        self.clauses.push(clause);
+        self
+    }
+}
+
+impl From<rollout::Finding> for Reason {
+    fn from(finding: rollout::Finding) -> Self {
+        Self::new(finding.cause, Clause::Text(finding.message))
+    }
+}

@@ -1,0 +1,109 @@
+//! Picks the numbers that explain a verdict about errors.
+
+use trimtab_load::rate::clearly_exceeds;
+use trimtab_proto::calls::method;
+
+use super::{Counts, State};
+use crate::assessment::{Assessment, Classification, Context};
+use crate::finding::{Errors, Finding, Rates};
+use crate::statistics::outliers::Compared;
+
+impl Counts {
+    /// The method that has most of the faults beyond the threshold, although it has less than half
+    /// of the calls.
+    pub(super) fn main_method(&self) -> Option<&str> {
+        let State { all, methods, .. } = &self.state;
+        let mut named = methods.iter().filter(|(name, _)| *name != method::OTHER);
+        let (name, _) = named.find(|(_, count)| {
+            let is_one_of_several = count.step.canary.all.calls < all.step.canary.all.calls / 2.0;
+            is_one_of_several && count.step.excess() > all.step.excess().max(0.0) / 2.0
+        })?;
+        Some(name)
+    }
+
+    /// Leads with the numbers that decided: those of one method, or those of all calls.
+    pub(super) fn report(
+        &self,
+        classification: Classification,
+        method: Option<&str>,
+    ) -> Assessment {
+        let all = &self.state.all.step;
+        let minute = self.minute();
+        let of_method = method.and_then(|method| self.state.methods.get_key_value(method));
+        let (totals, is_last_minute) = match of_method {
+            Some((_, count)) => (&count.step, false),
+            None if all.is_clearly_beyond() || minute.excess() <= 0.0 => (all, false),
+            None => (&minute, true),
+        };
+
+        let mut metrics = vec![totals.metric(method.unwrap_or(self.fault.noun()))];
+        let rates = Rates {
+            canary: totals.canary.all,
+            control: totals.control.mean(),
+            threshold: totals.threshold().unwrap_or(0.0),
+        };
+
+        let mut findings = Vec::new();
+        if let Some(method) = method {
+            let most = self
+                .statuses
+                .of(method)
+                .iter()
+                .max_by_key(|row| row.sums.calls);
+            findings.push(Finding::Errors(Errors::InMethod {
+                method: method.to_owned(),
+                status: most.map(|row| row.status),
+                rates,
+            }));
+            metrics.push(all.metric(self.fault.noun()));
+        } else {
+            findings.push(Finding::Errors(Errors::Overall {
+                fault: self.fault,
+                rates,
+                is_last_minute,
+            }));
+            findings.extend(self.most_frequent());
+        }
+        Assessment {
+            classification,
+            findings,
+            metrics,
+            ..Assessment::default()
+        }
+    }
+
+    /// The step's most common error statuses. Counts are omitted, because the verdict may cover
+    /// only some of the step's requests.
+    fn most_frequent(&self) -> Option<Finding> {
+        let statuses = self.statuses.statuses(|_| true).into_iter().take(2);
+        let most: Vec<_> = statuses.map(|entry| (entry.status, entry.method)).collect();
+        (!most.is_empty()).then(|| Errors::MostFrequent(most).into())
+    }
+
+    /// Names a proven outlier of the canary. A drain helps only if the other instances are healthy.
+    pub(super) fn faulty_instance(&self, context: &Context<'_>) -> Option<Assessment> {
+        let (id, Compared { own, others }) = self.outliers.canary.proven().next()?;
+        let instance = context
+            .ready
+            .canary
+            .iter()
+            .find(|instance| instance.id() == id)?;
+
+        let finding = Errors::InInstance {
+            fault: self.fault,
+            instance: id.clone(),
+            zone: instance.zone().as_str().to_owned(),
+            own: own.mean()?,
+            others: others.mean()?,
+        };
+        let mut assessment = Assessment::new(Classification::Suspected, finding);
+
+        let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.calls;
+        // A drain is advised only if the other instances have had enough calls and look healthy.
+        // Their first failures may have been left out as cold starts, so two are added.
+        if others.calls >= 30.0 && !clearly_exceeds(others.total + 2.0, tolerated) {
+            assessment.add(Finding::CanDrain(id.clone()));
+        }
+        Some(assessment)
+    }
+}

@@ -1,0 +1,105 @@
+//! Picks the response features that explain a verdict.
+
+use super::{Responses, StepTotals, Trait, is_field};
+use crate::assessment::{Assessment, Classification};
+use crate::finding::{Finding, NoData, Response};
+use crate::sides::Sides;
+use crate::signals::RESPONSES;
+use crate::statistics::outliers::Compared;
+
+impl Responses {
+    pub(super) fn report_loss(
+        &self,
+        classification: Classification,
+        lost: Trait<'_>,
+    ) -> Assessment {
+        let Trait { method, name, .. } = lost;
+        let step = &lost.count.step;
+        let lacking = Sides::new(step.canary.all.mean(), step.control.mean());
+        let finding = Response::Lost {
+            method: method.to_owned(),
+            feature: name.to_owned(),
+            lacking: lacking.both(),
+            samples: lost.count.all_steps.calls,
+            status: lost.status,
+        };
+        let mut assessment = Assessment::new(classification, finding);
+
+        let others: Vec<String> = self
+            .ranked()
+            .into_iter()
+            .filter(|other| {
+                (other.method, other.status) == (method, lost.status)
+                    && other.name != name
+                    && other.count.step.excess() > 0.0
+            })
+            .map(|other| other.name.to_owned())
+            .collect();
+        let ignored = if others.is_empty() { name } else { method };
+        if !others.is_empty() {
+            assessment.add(Response::AlsoLost(others));
+            if is_field(name) {
+                assessment.add(Response::MayBeErrors);
+            }
+        }
+
+        assessment.add(match classification {
+            Classification::WorseCount => Finding::CanIgnore {
+                signal: RESPONSES,
+                detail: Some(ignored.to_owned()),
+            },
+            _ => Finding::NotSignificant,
+        });
+        assessment
+            .metrics
+            .push(step.metric(&format!("lack {name}")));
+        assessment
+    }
+
+    /// Says what was compared, if nothing was lost.
+    pub(super) fn report_samples(&self) -> Assessment {
+        let StepTotals {
+            samples,
+            with_fields,
+            ..
+        } = self.step;
+        if samples == 0 {
+            return Assessment::new(Classification::NotJudged, NoData::NoSamples);
+        }
+
+        let compared = Response::Compared {
+            samples,
+            with_fields,
+        };
+        let mut assessment = Assessment::new(Classification::Passes, compared);
+
+        let missed: Vec<String> = self
+            .methods
+            .iter()
+            .filter(|(_, has_sample)| !**has_sample)
+            .map(|(name, _)| name.clone())
+            .collect();
+        if !missed.is_empty() {
+            assessment.add(Response::NotSampled(missed));
+        }
+        assessment
+    }
+
+    /// Names an instance of the canary whose responses differ from those of its other instances.
+    pub(super) fn faulty_instance(&self) -> Option<Assessment> {
+        let (id, Compared { own, others }) = self.outliers.proven().next()?;
+        let ranked = self.ranked().into_iter();
+        let most = ranked.max_by(|a, b| a.count.step.excess().total_cmp(&b.count.step.excess()))?;
+
+        let finding = Response::LostByInstance {
+            instance: id.clone(),
+            method: most.method.to_owned(),
+            feature: most.name.to_owned(),
+            own: own.mean()?,
+            others: others.mean()?,
+        };
+        let mut assessment = Assessment::new(Classification::Suspected, finding);
+        assessment.add(Finding::CanDrain(id.clone()));
+        Some(assessment)
+    }
+}
