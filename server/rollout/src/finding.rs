@@ -93,6 +93,7 @@ pub enum Errors {
     UpperBound(Tally),
     WithinThresholdWithout(Part),
     WithinNoise,
+    OutlierExcluded(Part),
     ColdStartsExcluded(u64),
 }
 

@@ -368,7 +368,12 @@ impl Counts {
         };
 
         let metric = step.metric(self.fault.noun());
-        if metric.is_beyond && assessment.classification == Classification::Passes {
+        if metric.is_beyond
+            && assessment.classification < Classification::Inconclusive
+            && let Some(outlier) = step.canary.outlier()
+        {
+            assessment.add(Errors::OutlierExcluded(outlier));
+        } else if metric.is_beyond && assessment.classification == Classification::Passes {
             let worst = step
                 .canary
                 .worst()

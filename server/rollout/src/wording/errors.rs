@@ -118,6 +118,7 @@ impl Wording<'_> {
             Errors::WithinThresholdWithout(part) => {
                 format!("it is within the threshold {}", without(*part))
             }
+            Errors::OutlierExcluded(part) => format!("the release is evaluated {}", without(*part)),
             Errors::WithinNoise => "chance can explain that it is beyond the threshold".into(),
             Errors::ColdStartsExcluded(failures) => format!(
                 "the judge leaves out {} among the first calls of new instances",

@@ -79,8 +79,8 @@ fn is_beyond_threshold(signal: &SignalResult, plan: &Plan) -> bool {
         "latency" => metric.name == "mean",
         _ => false,
     };
-    let is_excused = plan.ignore.contains(&signal.name)
-        || signal.message.contains("within the threshold without");
+    let is_excused =
+        plan.ignore.contains(&signal.name) || signal.message.contains("is evaluated without");
     !is_excused
         && signal
             .metrics
