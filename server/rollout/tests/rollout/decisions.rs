@@ -1,9 +1,13 @@
 //! The answer of a rollout for each kind of release, and the options that change it.
 
+use trimtab_load::rate::Fault;
 use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::command::Adjustment;
 use trimtab_registry::rollout::{Action, Cause, IfHeld, IfNoData, Plan};
+use trimtab_rollout::finding::{Errors, Finding, Mean, NoData, Quantity};
+use trimtab_rollout::reason::Clause;
 
+use crate::findings::{clause, finding};
 use crate::world::{HEALTHY, Release, World, failing, taking};
 
 fn with(canary: Release, plan: Plan) -> World {
@@ -55,7 +59,10 @@ fn dead_old_instance_does_not_hide_a_canary_that_fails_less() {
         ..with(failing(0.08), Plan::default())
     };
     assert_eq!(world.answer(), "rolled back at 500");
-    world.assert_says("s v2 failed");
+    world.assert_has(finding!(Finding::Errors(Errors::Overall {
+        fault: Fault::Failure,
+        ..
+    })));
 }
 
 #[test]
@@ -87,7 +94,7 @@ fn dead_canary_instance_holds_the_rollout_and_is_named() {
     };
     let mut world = with(canary, Plan::default());
     assert_eq!(world.answer(), "held at 100");
-    world.assert_says("trimtab instance drain s v2-0");
+    world.assert_has(finding!(Finding::CanDrain(id) if id.as_str() == "v2-0"));
     world.canary = HEALTHY;
     world.run_to_next_stage();
     assert_eq!(world.answer(), "done at 9000");
@@ -140,7 +147,10 @@ fn slow_release_is_found_without_reported_latencies() {
         ..with(taking(800.0), Plan::default())
     };
     assert_eq!(world.answer(), "held at 100");
-    world.assert_says("estimated mean latency of s v2 is 800.0 ms");
+    world.assert_has(
+        finding!(Finding::Mean(Mean::Beyond(Quantity::EstimatedLatency, ms))
+        if (ms.canary() - 800.0).abs() < 0.05),
+    );
 }
 
 #[test]
@@ -153,7 +163,7 @@ fn if_held_rollback_ends_a_rollout_that_would_be_held() {
         })
     };
     assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_says("no call to s was reported");
+    world.assert_has(finding!(Finding::NoData(NoData::NoTraffic)));
 }
 
 #[test]
@@ -179,7 +189,7 @@ fn rollout_without_calls_is_held_at_its_first_step_unless_told_to_continue() {
     let mut world = idle(Plan::default());
     assert_eq!(world.answer(), "held at 100");
     assert_eq!(world.seconds, 306);
-    world.assert_says("no call to s was reported");
+    world.assert_has(finding!(Finding::NoData(NoData::NoTraffic)));
     world.calls_per_second = 100.0;
     world.run_to_next_stage();
     assert_eq!(world.answer(), "done at 9000");
@@ -211,7 +221,7 @@ fn canary_that_callers_do_not_reach_is_held_after_three_minutes() {
     let mut world = with(canary, Plan::default());
     assert_eq!(world.answer(), "held at 100");
     assert_eq!(world.seconds, 201);
-    world.assert_says("callers do not reach its instances");
+    world.assert_has(finding!(Finding::BelowShare { .. }));
 }
 
 #[test]
@@ -219,7 +229,10 @@ fn canary_that_loses_all_instances_is_rolled_back() {
     let mut world = World::new(Plan::default());
     world.log.empty("v2");
     assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_says("has lost all its instances");
+    world.assert_has(finding!(Finding::CanaryGone {
+        has_instances: false,
+        ..
+    }));
 }
 
 #[test]
@@ -247,7 +260,7 @@ fn report_only_holds_a_bad_release() {
         },
     );
     assert_eq!(world.answer(), "held at 100");
-    world.assert_says("--report-only");
+    world.assert_has(clause!(Clause::NoRollback(why) if *why == [Clause::ReportOnly]));
 }
 
 #[test]
@@ -296,7 +309,10 @@ fn one_bad_service_rolls_back_all_services() {
         ..World::of(&["s", "t", "u"], Plan::default())
     };
     assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_says("s v2 failed");
+    world.assert_has(finding!(Finding::Errors(Errors::Overall {
+        fault: Fault::Failure,
+        ..
+    })));
     let rollout = world.log.rollout();
     assert!(
         rollout
@@ -315,7 +331,7 @@ fn calls_that_hang_only_under_full_load_roll_the_release_back() {
     world.run_until(|world| world.stage() == "progressing at 9000");
     world.canary = taking(15_000.0);
     assert_eq!(world.answer(), "rolled back at 5000");
-    world.assert_says("open calls");
+    world.assert_has(finding!(Finding::Mean(Mean::Beyond(Quantity::InFlight, _))));
 }
 
 #[test]
@@ -329,7 +345,10 @@ fn canary_with_only_client_errors_is_held_even_if_the_control_has_mostly_such() 
         ..with(not_found(1.0), Plan::default())
     };
     assert!(world.answer().starts_with("held"), "{}", world.stage());
-    world.assert_says("s v2 had no success");
+    world.assert_has(finding!(Finding::Errors(Errors::Overall {
+        fault: Fault::NoSuccess,
+        ..
+    })));
 }
 
 #[test]
@@ -356,7 +375,7 @@ fn unreachable_canary_is_rolled_back() {
         ..with(canary, Plan::default())
     };
     assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_says("could use none of its instances");
+    world.assert_has(finding!(Finding::Errors(Errors::Unreachable(_))));
 }
 
 #[test]

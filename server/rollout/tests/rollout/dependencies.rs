@@ -2,7 +2,9 @@
 
 use trimtab_load::causes::Trouble;
 use trimtab_registry::rollout::{Plan, State};
+use trimtab_rollout::reason::Clause;
 
+use crate::findings::clause;
 use crate::world::{HEALTHY, World, failing};
 
 /// A rollout in its bake, whose two releases then fail 70% of their calls.
@@ -74,7 +76,7 @@ fn rollout_steps_back_and_names_a_dependency_that_has_not_changed() {
         "{}",
         world.stage()
     );
-    world.assert_says("The likely cause is db");
+    world.assert_has(clause!(Clause::Dependency(cause, _) if cause.service.as_str() == "db"));
 }
 
 #[test]

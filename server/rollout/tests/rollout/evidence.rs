@@ -2,7 +2,9 @@
 
 use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::command::Adjustment;
+use trimtab_rollout::finding::{Errors, Finding};
 
+use crate::findings::finding;
 use crate::world::{HEALTHY, Release, World, failing, taking};
 
 fn with(canary: Release) -> World {
@@ -99,8 +101,11 @@ fn release_ships_after_the_drain_of_its_faulty_instance() {
     });
     world.log.register("s", "v2", 4);
     assert!(world.answer().starts_with("held"));
-    world.assert_says("v2-0 of s v2 in zone z0 fails");
-    world.assert_says("trimtab instance drain s v2-0");
+    world.assert_has(
+        finding!(Finding::Errors(Errors::InInstance { instance, zone, .. })
+        if instance.as_str() == "v2-0" && zone == "z0"),
+    );
+    world.assert_has(finding!(Finding::CanDrain(id) if id.as_str() == "v2-0"));
     world.log.adjust("v2-0", Adjustment::Drain(None));
     world.run_to_next_stage();
     world.run_to("done at 9000");

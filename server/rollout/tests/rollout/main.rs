@@ -16,6 +16,7 @@ mod decisions;
 mod dependencies;
 mod deploys;
 mod evidence;
+mod findings;
 mod generated;
 mod leader;
 mod metrics;

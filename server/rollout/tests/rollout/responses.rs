@@ -14,7 +14,9 @@ use trimtab_proto::calls::{Outcome, Status};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::check_options;
+use trimtab_rollout::finding::{Finding, Response};
 
+use crate::findings::finding;
 use crate::registry::Log;
 use crate::releases::count;
 use crate::run::{End, Moment, Run};
@@ -177,6 +179,16 @@ fn check(ignore: &[&str], state: State, text: &str, change: fn(&mut Call)) -> Ve
     ends
 }
 
+/// Each seed must be rolled back for a lost feature. Both arguments are prefixes.
+#[track_caller]
+fn check_lost(in_method: &str, lost: &str, change: fn(&mut Call)) {
+    let is_expected = finding!(Finding::Response(Response::Lost { method, feature, .. })
+        if method.starts_with(in_method) && feature.starts_with(lost));
+    for end in check(&[], State::RolledBack, "", change) {
+        assert!(is_expected(&end.reason), "{end:?}");
+    }
+}
+
 #[test]
 fn lost_header_is_named_with_its_method_before_the_bake() {
     let text =
@@ -194,14 +206,14 @@ fn lost_header_is_named_with_its_method_before_the_bake() {
 
 #[test]
 fn errors_with_the_status_200_are_rolled_back() {
-    check(&[], State::RolledBack, "lost the field", |call| {
+    check_lost("GET /", "field ", |call| {
         call.lose_if(call.is_canary && call.draws[0] < 0.3, "field");
     });
 }
 
 #[test]
 fn fast_errors_with_the_status_200_are_rolled_back_although_the_control_fails_2_percent() {
-    check(&[], State::RolledBack, "lost the field", |call| {
+    check_lost("GET /", "field ", |call| {
         if call.is_canary && call.draws[0] < 0.3 {
             call.lose_if(true, "field");
             call.row.sums.micros = 500;
@@ -286,35 +298,25 @@ fn canary_that_does_more_harm_than_a_lost_trait_of_the_control_is_rolled_back() 
 
 #[test]
 fn json_that_is_sent_as_html_is_rolled_back() {
-    check(
-        &[],
-        State::RolledBack,
-        "lost the media type `json`",
-        |call| {
-            call.lose_if(call.is_canary, "type");
-            call.lose_if(call.is_canary, "field");
-        },
-    );
+    check_lost("GET /", "type json", |call| {
+        call.lose_if(call.is_canary, "type");
+        call.lose_if(call.is_canary, "field");
+    });
 }
 
 #[test]
 fn rare_method_that_loses_a_field_is_rolled_back() {
-    check(
-        &[],
-        State::RolledBack,
-        "`GET /rare` lost the field `price`",
-        |call| {
-            if call.draws[0] < 0.003 {
-                call.method = "GET /rare";
-                call.lose_if(call.is_canary, "field price");
-            }
-        },
-    );
+    check_lost("GET /rare", "field price", |call| {
+        if call.draws[0] < 0.003 {
+            call.method = "GET /rare";
+            call.lose_if(call.is_canary, "field price");
+        }
+    });
 }
 
 #[test]
 fn renamed_field_is_found_although_some_lists_are_empty() {
-    check(&[], State::RolledBack, "`price`", |call| {
+    check_lost("GET /a", "field price", |call| {
         call.lose_if(call.draws[0] < 1.0 / 6.0, "field");
         call.lose_if(call.is_canary && call.method == "GET /a", "field price");
     });
@@ -322,7 +324,7 @@ fn renamed_field_is_found_although_some_lists_are_empty() {
 
 #[test]
 fn release_that_returns_only_empty_lists_is_rolled_back() {
-    check(&[], State::RolledBack, "field", |call| {
+    check_lost("GET /", "field ", |call| {
         call.lose_if(call.is_canary || call.draws[0] < 0.5, "field");
     });
 }
@@ -365,7 +367,7 @@ fn release_that_begins_to_compress_is_shipped() {
 
 #[test]
 fn lost_field_is_found_although_some_callers_ask_for_compression() {
-    check(&[], State::RolledBack, "lost the field `price`", |call| {
+    check_lost("GET /", "field price", |call| {
         call.is_compressed = call.draws[0] < 0.3;
         call.lose_if(call.is_canary, "field price");
     });

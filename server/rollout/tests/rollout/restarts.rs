@@ -1,8 +1,11 @@
 //! Instances that end without a drain.
 
+use trimtab_load::rate::Fault;
 use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::instance::DeclaredStatus;
+use trimtab_rollout::finding::{Errors, Finding};
 
+use crate::findings::finding;
 use crate::world::{HEALTHY, World, failing};
 
 /// Runs for 40 minutes. Each of these instances ends with its period in seconds, and is back after
@@ -37,7 +40,10 @@ fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
             "3 instances of s v2 ended {} times",
             signal.metrics[0].canary()
         ));
-        world.assert_says("The last exit code was 137");
+        world.assert_has(finding!(Finding::Restarts {
+            exit_code: Some(137),
+            ..
+        }));
     }
 }
 
@@ -57,14 +63,18 @@ fn verdict_names_crashes_before_the_calls_that_they_made_fail() {
         "{}",
         world.message()
     );
-    world.assert_says("s v2 failed");
+    world.assert_has(finding!(Finding::Errors(Errors::Overall {
+        fault: Fault::Failure,
+        ..
+    })));
 }
 
 #[test]
 fn crash_loop_of_one_instance_holds_the_rollout_and_is_named() {
     let world = with_crashes(&[("v2", 1, 20)]);
     assert!(world.stage().starts_with("held"), "{}", world.stage());
-    world.assert_says("instance v2-1 of s v2 ended");
+    world.assert_has(finding!(Finding::Restarts { instances, .. }
+        if *instances == ["v2-1".parse().unwrap()]));
 }
 
 #[test]
@@ -109,5 +119,8 @@ fn pods_that_end_after_60_calls_and_restart_later_each_time_are_rolled_back() {
         "{}",
         world.stage()
     );
-    world.assert_says("s v2 has had no ready instance for 60 s");
+    world.assert_has(finding!(Finding::CanaryGone {
+        has_instances: true,
+        ..
+    }));
 }

@@ -9,6 +9,7 @@ use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceL
 use trimtab_registry::command::{Change, Command, MoveRollout};
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
 use trimtab_rollout::Judge;
+use trimtab_rollout::reason::Reason;
 
 use crate::registry::{Log, canary, switch_to};
 
@@ -42,6 +43,8 @@ pub(crate) struct Moment {
 pub(crate) struct End {
     pub(crate) state: State,
     pub(crate) message: String,
+    /// The reason for the last move that had one.
+    pub(crate) reason: Reason,
     /// When it has entered its last state. For a rollout that is held, this is its first hold.
     pub(crate) minute: f64,
     /// Each share that the canary has had, in percent.
@@ -118,6 +121,7 @@ impl Run {
         let end = End {
             state: rollout.state,
             message: String::new(),
+            reason: Reason::default(),
             minute: 0.0,
             shares: vec![rollout.share() / 100],
             notifications: Vec::new(),
@@ -174,6 +178,9 @@ impl Run {
             && rollout.state == State::Held;
         if to == Move::Stay || is_repeated_hold {
             return;
+        }
+        if !finding.message.is_empty() {
+            self.end.reason = self.judge.reason().clone();
         }
         self.log.apply(&Command::MoveRollout(MoveRollout {
             term: log.term,

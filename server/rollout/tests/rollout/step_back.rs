@@ -2,8 +2,11 @@
 
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rollout::{Action, IfHeld, NotificationKind, Plan};
+use trimtab_rollout::finding::{Finding, Service};
+use trimtab_rollout::reason::Clause;
 use trimtab_rollout::{stored_checkpoint, watches_service};
 
+use crate::findings::{clause, finding};
 use crate::world::{HEALTHY, Release, World, failing, taking};
 
 fn with_shared_database() -> World {
@@ -139,7 +142,7 @@ fn bursts_in_each_minute_step_back_and_hold_once() {
             (world.stage(), count(&world, NotificationKind::Held)),
             ("held at 9000".into(), 1)
         );
-        world.assert_says("of all calls to s was");
+        world.assert_has(finding!(Finding::Service(Service::BeyondBaseline { .. })));
     }
 }
 
@@ -177,7 +180,7 @@ fn shipped_release_that_cannot_step_back_is_reported_once() {
         !world.log.rollout().is_open()
     });
     assert_eq!(count(&world, NotificationKind::Held), 1);
-    world.assert_says("It does not step back");
+    world.assert_has(clause!(Clause::NoStepBack(_)));
 }
 
 #[test]

@@ -6,8 +6,10 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::calls::Status;
 use trimtab_registry::rollout::{Plan, State};
+use trimtab_rollout::finding::{Errors, Finding, Mean, Quantity};
 
 use crate::cases::normal;
+use crate::findings::finding;
 use crate::registry::{Log, bake_for, canary, switch_to};
 use crate::releases::count;
 use crate::run::{Moment, Run};
@@ -146,7 +148,10 @@ fn canary_that_stalls_for_3_seconds_every_minute_does_not_ship() {
                 request.ms += 1e3 * (3.0 - request.second % 60.0).max(0.0);
             }
         });
-        assert_stopped(&traffic.roll_out());
+        let run = traffic.roll_out();
+        assert_stopped(&run);
+        let is_expected = finding!(Finding::Mean(Mean::Beyond(Quantity::Latency, _)));
+        assert!(is_expected(run.judge.reason()), "{:?}", run.end());
     }
 }
 
@@ -160,7 +165,12 @@ fn redirects_do_not_hide_a_canary_that_returns_404s() {
                 _ => 200,
             };
         });
-        assert_stopped(&traffic.roll_out());
+        let run = traffic.roll_out();
+        assert_stopped(&run);
+        let is_expected = finding!(Finding::Errors(
+            Errors::Elevated { .. } | Errors::Overall { .. }
+        ));
+        assert!(is_expected(run.judge.reason()), "{:?}", run.end());
     }
 }
 

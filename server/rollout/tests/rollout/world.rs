@@ -14,6 +14,7 @@ use trimtab_proto::v1::{CallCount, MethodCalls, SignalResult};
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::Status;
 use trimtab_registry::rollout::{Plan, State};
+use trimtab_rollout::reason::Reason;
 use trimtab_rollout::{Controller, Decision, stored_checkpoint};
 
 use crate::registry::Log;
@@ -103,6 +104,8 @@ pub(crate) struct World {
     pub(crate) seconds: u32,
     /// The groups whose teardown was decided in the last second.
     pub(crate) teardowns: Vec<String>,
+    /// The reason for the last move that had one.
+    pub(crate) reason: Reason,
 }
 
 impl World {
@@ -161,6 +164,7 @@ impl World {
             control: HEALTHY,
             seconds: 0,
             teardowns: Vec::new(),
+            reason: Reason::default(),
         }
     }
 
@@ -182,6 +186,11 @@ impl World {
     #[track_caller]
     pub(crate) fn assert_says(&self, text: &str) {
         assert!(self.message().contains(text), "{}", self.message());
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_has(&self, is_expected: impl Fn(&Reason) -> bool) {
+        assert!(is_expected(&self.reason), "{:?}", self.reason);
     }
 
     /// The stored result of a signal of "s". When the rollout is done, that of the bake.
@@ -244,7 +253,12 @@ impl World {
             .judge(&registry, &poll, &self.troubled, self.log.now_ms)
         {
             match decision {
-                Decision::Move(command) => self.log.apply(&Command::MoveRollout(command)),
+                Decision::Move(command) => {
+                    if !command.finding.message.is_empty() {
+                        self.reason = self.controller.reason(command.id).unwrap().clone();
+                    }
+                    self.log.apply(&Command::MoveRollout(command));
+                }
                 Decision::TearDown { group, .. } => self.teardowns.push(group.to_string()),
             }
         }
