@@ -103,7 +103,7 @@ impl Outliers {
         worst.copied().unwrap_or_default()
     }
 
-    /// Whether the release can be evaluated without this instance. Callers may have ejected the rest.
+    /// Whether the other instances carry enough traffic to evaluate. Callers may have ejected them.
     fn others_have_traffic(&self, id: &InstanceId) -> bool {
         self.0.get(id).is_some_and(|window| {
             let Compared { own, others } = sum(window.last(MINUTE / 4).copied());
