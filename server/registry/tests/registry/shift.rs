@@ -88,12 +88,7 @@ fn rounding_gives_the_rest_to_the_largest_remainder() {
 fn a_canary_needs_others() {
     let mut world = World::with(&[("v1", 2)]);
     for target in [even("v1"), canary("v1", 500)] {
-        let rejection = world.refused(&shift(vec![to("s", target)], change()));
-        assert!(
-            rejection
-                .to_string()
-                .contains("no other group with weight exists")
-        );
+        assert!(world.shift(target).unwrap().changes.is_empty());
     }
     world.grow("s", "v2", 1);
     for id in ["v1-0", "v1-1"] {

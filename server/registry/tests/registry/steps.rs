@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use trimtab_registry::command::{
     Adjustment, Change, Command, ExpireLeases, Expiry, RollbackTarget, Share, StartRollout, Target,
+    Teardown,
 };
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec, LeaseKey, Status};
 use trimtab_registry::name::Address;
@@ -66,6 +67,8 @@ pub(crate) enum Step {
     Teardown(&'static str, &'static str, Change),
     Adjust(&'static str, &'static str, Adjustment),
     StartRollout(Vec<&'static str>, &'static str, bool, Change),
+    Bake(&'static str, &'static str, bool),
+    TeardownReplacedBy(&'static str, &'static str, Change),
     SteerRollout(&'static str, Action, Change),
     MoveRollout(&'static str, Move),
     Revoke(&'static str, bool),
@@ -141,10 +144,12 @@ pub(crate) fn targets() -> impl Strategy<Value = Target> {
     prop_oneof![
         any_weights().prop_map(Target::Weights),
         select(&GROUPS).prop_map(switch),
-        (select(&GROUPS), shares()).prop_map(|(name, share)| Target::Canary {
-            group: group(name),
-            share,
-            replace: false,
+        (select(&GROUPS), shares(), any::<bool>()).prop_map(|(name, share, replace)| {
+            Target::Canary {
+                group: group(name),
+                share,
+                replace,
+            }
         }),
         Just(Target::Keep),
     ]
@@ -301,6 +306,10 @@ fn rollout_steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         (services(), select(&GROUPS), any::<bool>(), changes())
             .prop_map(|(of, name, replace, change)| Step::StartRollout(of, name, replace, change)),
+        (select(&SERVICES), select(&GROUPS), any::<bool>())
+            .prop_map(|(of, name, replace)| Step::Bake(of, name, replace)),
+        (select(&SERVICES), select(&GROUPS), changes())
+            .prop_map(|(of, name, change)| Step::TeardownReplacedBy(of, name, change)),
         (select(&SERVICES), select(actions), changes())
             .prop_map(|(of, action, change)| Step::SteerRollout(of, action, change)),
         (select(&SERVICES), select(moves)).prop_map(|(of, to)| Step::MoveRollout(of, to)),
@@ -412,6 +421,22 @@ impl Step {
                     ..asked(&canaries)
                 })
             }
+            Step::Bake(of, name, replace) => Command::StartRollout(StartRollout {
+                plan: Plan {
+                    is_bake: true,
+                    ..Plan::default()
+                },
+                replace,
+                ..asked(&[(of, name)])
+            }),
+            Step::TeardownReplacedBy(of, name, change) => Command::Teardown(Teardown {
+                service: service(of),
+                group: group(name),
+                predecessors: true,
+                end_streams_after_ms: 0,
+                expected: None,
+                change,
+            }),
             Step::SteerRollout(of, action, change) => {
                 Command::SteerRollout(steering(of, action, change))
             }
