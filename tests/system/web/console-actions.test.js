@@ -151,6 +151,23 @@ test('the result of a change is that of its preview, and no more is claimed than
   });
 });
 
+test('lowering a share sends a shift that keeps the proportions of the other groups', async (t) => {
+  await twoReleases('stock');
+  await registry.servers('stock', 'v3', 2);
+  await registry.cli('shift', 'stock', 'v1=40', 'v2=20', 'v3=40');
+  const page = await open(t, '/services/stock');
+  const dialog = page.getByRole('dialog');
+
+  await button(page.getByRole('listitem', { name: 'v3' }), 'Set share').click();
+  await dialog.getByLabel('Share in percent').fill('10');
+  await dialog.getByText(/After.*v3 10%/).waitFor();
+  await dialog.locator('code', { hasText: 'trimtab shift stock' }).waitFor();
+  await confirm(page, 'Set share');
+
+  const [change] = await registry.cli('history', 'stock');
+  assert.deepEqual([change.kind, change.after.weights], ['shift', { v1: 6000, v2: 3000, v3: 1000 }]);
+});
+
 test('a reader sees commands instead of buttons', async (t) => {
   await registry.servers('mail', 'v1', 1);
   const reader = await registry.proxy('--tls', await registry.certificate('reader/ann'));

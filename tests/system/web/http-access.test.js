@@ -63,6 +63,8 @@ function routesOf(description) {
       if (!requestBody) return { path, kind: KINDS[path] ?? 'read' };
       const { required = [] } = requestBody.content['application/json'].schema;
       const fields = Object.fromEntries(required.map((name) => [name, REQUIRED_FIELDS[name]]));
+      // A teardown needs either `group` or `replaced_by`, so the schema requires neither.
+      if (path.endsWith('/teardown')) fields.group = REQUIRED_FIELDS.group;
       return { path, kind: path.endsWith('/forget') ? 'forget' : 'change', json: { ...fields, retry: true } };
     });
   });

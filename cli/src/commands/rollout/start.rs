@@ -52,7 +52,7 @@ pub(super) struct StartArgs {
     #[arg(long)]
     replace: bool,
 
-    /// Give calls to a group that was rolled back
+    /// Deploy a release that was rolled back or already replaced
     #[arg(long)]
     retry: bool,
 
