@@ -548,6 +548,7 @@ impl Analysis {
             Reason::new(Cause::ControlWorse, Clause::Found(service(), vec![problem]))
         });
         findings.only_side_beyond = self.health.only_side_beyond(context);
+        findings.is_canary_unaffected = self.health.is_canary_unaffected();
     }
 
     fn notable_state(&self) -> NotableState {

@@ -361,6 +361,17 @@ impl Health {
         self.lasts_a_minute(side, is_beyond).then_some(side)
     }
 
+    /// Whether only the control was recently beyond the baseline's thresholds, significantly or not.
+    pub(crate) fn is_canary_unaffected(&self) -> bool {
+        let is_beyond = |side: Side| {
+            [MINUTE, SETTLING].into_iter().any(|count| {
+                let values = Values::sum(self.window.last(count).map(|period| period.sides[side]));
+                self.metrics(values).iter().any(|metric| metric.is_beyond)
+            })
+        };
+        is_beyond(Side::Control) && !is_beyond(Side::Canary)
+    }
+
     /// Finds a service that has failed most of its calls for a minute, in a bake that has no
     /// control. That is too much for any baseline, so the bake must not pass without one.
     fn find_outage(&self, context: &Context<'_>) -> Option<Service> {

@@ -32,6 +32,8 @@ pub(crate) struct Findings {
     pub(crate) worse_control: Option<Reason>,
     /// The release that is beyond the thresholds of the baseline while the other one is not.
     pub(crate) only_side_beyond: Option<Side>,
+    /// Whether the control is beyond the baseline's thresholds, and nothing shows that the canary is.
+    pub(crate) is_canary_unaffected: bool,
 }
 
 /// A dependency that likely causes the failures of a service.
@@ -209,7 +211,16 @@ fn service_is_worse(situation: &Situation<'_>) -> Option<Decided> {
         .any(|service| service.only_side_beyond == Some(Side::Canary));
     let is_control_untested =
         situation.is_above_repeated_bake() && !rollout.has_all_traffic() && !is_canary_alone;
-    if rollout.step_back_target().is_none() || is_control_untested {
+
+    // At low traffic, a broken control makes the service worse well before it's proven worse than
+    // the canary. After a step back, the canary would get too few requests to ever prove that.
+    let may_be_control_alone = situation
+        .services
+        .iter()
+        .filter(|service| service.find(Classification::ServiceWorse).is_some())
+        .all(|service| service.is_canary_unaffected);
+
+    if rollout.step_back_target().is_none() || is_control_untested || may_be_control_alone {
         let clause = if situation.is_stepped_back() && !rollout.has_shipped {
             Clause::StepBackDidNotHelp
         } else {

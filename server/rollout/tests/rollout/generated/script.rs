@@ -1,8 +1,12 @@
 //! Compares the README's deploy script with a rollout, on the same services.
 
+use trimtab_registry::rollout::Plan;
+
 use super::Measure::{Median, Part};
-use super::outcome::Outcome;
+use super::outcome::{Outcome, run_plan};
+use super::service::Service;
 use super::{Rollout, Row};
+use crate::registry::bake_for;
 
 pub(super) const HEAD: &str = "| Outcome | Services | Rollout | Script |\n|---|--:|--:|--:|\n";
 
@@ -48,4 +52,16 @@ pub(super) fn table(rollouts: &[Rollout], scripts: &[Rollout]) -> String {
         )
     };
     ROWS.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn low_traffic_canary_does_not_step_back_onto_a_failing_control() {
+    for (seed, plan) in [
+        (253, bake_for(600)),
+        (293, bake_for(600)),
+        (253, Plan::default()),
+    ] {
+        let outcome = run_plan(&Service::draw(seed), seed, plan);
+        assert_eq!(outcome.harmful_move, None, "{seed}: {outcome:?}");
+    }
 }
