@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use trimtab_admin::percent::{Percent, WHOLE};
-use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState, RolloutTarget, SignalAnswer};
+use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget, SignalAnswer};
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::rollout::{

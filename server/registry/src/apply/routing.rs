@@ -201,8 +201,9 @@ impl Registry {
             // A new route ends the reports after a restore. But a rollback that only marks groups
             // does not decide between a restored route and a reported one, so it keeps the known
             // route.
-            let is_bake = |route: &Arc<Route>| route.weights == new.route.weights;
-            let only_marks = !plan.rolled_back.is_empty() && service.route().is_some_and(is_bake);
+            let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
+            let only_marks =
+                !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
             let known_route = service.known_route.take();
             let route_change = service.set_route(at.revision(), new, change);
             service.known_route = if only_marks { known_route } else { None };

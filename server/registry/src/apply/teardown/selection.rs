@@ -11,7 +11,7 @@ use crate::model::service::Service;
 #[derive(Default)]
 pub(super) struct Selection {
     pub(super) groups: Vec<GroupName>,
-    /// One for each predecessor that is skipped.
+    /// One for each old release that is left running.
     pub(super) warnings: Vec<Notice>,
 }
 
@@ -43,22 +43,33 @@ pub(super) fn select(service: &Service, request: &Teardown) -> Selection {
         return selection;
     }
 
-    for group in service.predecessors(&request.group) {
-        // A group that never had weight was registered anew after its namesake was removed.
-        let may_be_new = !group.had_weight || service.may_run_new_build(group);
-        if group.retiring || !may_be_new {
-            selection.groups.push(group.name.clone());
+    let successor = &request.group;
+    let predecessors: Vec<_> = service
+        .predecessors(successor)
+        .map(|group| &group.name)
+        .collect();
+    for group in service.groups() {
+        let name = &group.name;
+        let reason = if predecessors.contains(&name) {
+            // A group that never had weight was registered anew after its namesake was removed.
+            let may_be_new = !group.had_weight || service.may_run_new_build(group);
+            if group.retiring || !may_be_new {
+                selection.groups.push(name.clone());
+                continue;
+            }
+            "it has a process that started after the switch and may be a new build".to_owned()
+        } else if service.runs_replaced_release(group) {
+            format!("it's still running, but {successor} isn't the release that replaced it")
+        } else {
             continue;
-        }
+        };
 
-        let text = format!(
-            "skipping {}: it has a process that started after the switch and may be a new build",
-            group.name
-        );
         let teardown = NextStep::new("To remove it anyway", Verb::Teardown)
             .service(service.name())
-            .target(&group.name);
-        selection.warnings.push(Notice::new(text, teardown));
+            .target(name);
+        selection
+            .warnings
+            .push(Notice::new(format!("skipping {name}: {reason}"), teardown));
     }
     selection
 }
