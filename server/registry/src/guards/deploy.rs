@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use crate::model::command::Change;
-use crate::model::history::ChangeKind;
 use crate::model::name::GroupName;
 use crate::model::rejection::DeployRefusal;
 use crate::model::rollout::{Rollout, State};
@@ -20,7 +19,13 @@ impl Registry {
         service: &Service,
         group: &GroupName,
     ) -> Option<&Arc<Rollout>> {
-        let began = service.group(group)?.raise.as_ref()?.revision;
+        // A group in a first or recovered route was never raised.
+        let known = service.group(group)?;
+        let began = known
+            .raise
+            .as_ref()
+            .map_or(known.created, |raise| raise.revision);
+
         self.rollouts.of_service(service.name()).find(|rollout| {
             let canary = rollout.canary(service.name());
             canary.is_some_and(|canary| canary.group == *group)
@@ -39,7 +44,8 @@ impl Registry {
         })
     }
 
-    /// Rejects a route that sends more traffic to a release whose latest bake hasn't passed.
+    /// Rejects a route that sends more traffic to a release whose latest bake hasn't passed, or
+    /// whose deploy an operator has called off.
     pub(crate) fn check_bake_passed(
         &self,
         service: &Service,
@@ -52,13 +58,21 @@ impl Registry {
 
         for (group, weight) in new.route.weights.iter() {
             let before = service.weight(group);
-            let starts_over = before == 0 && (change.retry || new.kind == ChangeKind::Canary);
+            let starts_over = before == 0 && change.retry;
             // Moving traffic away from a newer release must always be possible.
             let is_return = service.newer_active_release(group).is_some();
             if weight <= before || starts_over || is_return {
                 continue;
             }
 
+            let was_undone = service.group(group).is_some_and(|group| group.was_undone);
+            let latest = self.latest_analysis(service, group);
+            if was_undone && latest.is_some_and(|latest| latest.is_bake()) {
+                return Err(DeployRefusal::Withdrawn {
+                    service: service.name().clone(),
+                    group: group.clone(),
+                });
+            }
             if let Some(bake) = self.unpassed_bake(service, group) {
                 return Err(DeployRefusal::BakeNotPassed {
                     service: service.name().clone(),

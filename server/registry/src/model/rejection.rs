@@ -366,7 +366,10 @@ impl Rejection {
             | Self::Rollout(RolloutRefusal::RaisesCanary { .. } | RolloutRefusal::NotReady(_)) => {
                 vec!["force"]
             }
-            Self::RolledBack { .. } | Self::Deploy(DeployRefusal::AlreadyReplaced { .. }) => {
+            Self::RolledBack { .. }
+            | Self::Deploy(
+                DeployRefusal::AlreadyReplaced { .. } | DeployRefusal::Withdrawn { .. },
+            ) => {
                 vec!["retry"]
             }
             Self::Rollout(RolloutRefusal::Other { .. })

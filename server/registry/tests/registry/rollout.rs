@@ -3,11 +3,14 @@
 use std::sync::Arc;
 
 use trimtab_registry::command::{
-    Change, Command, MoveRollout, NewCanary, StartRollout, SteerRollout,
+    Change, Command, KnownRoute, MoveRollout, NewCanary, Register, ServiceShift, StartRollout,
+    SteerRollout,
 };
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rejection::RefusalKind;
+use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Cause, Finding, Move, Plan, Rollout, State};
+use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 
 use crate::world::*;
@@ -373,4 +376,52 @@ fn registry_has_at_most_1000_live_rollouts_and_10_ended_ones_for_a_service() {
         world.ask(&start(&[(&name, "v2")])).unwrap();
     }
     assert_eq!(world.refused(&retry).kind(), RefusalKind::Full);
+}
+
+#[test]
+fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
+    let shares = [(group("v1"), 7_500), (group("v2"), 2_500)];
+    let known_route = KnownRoute {
+        cluster: 7,
+        revision: Revision(9),
+        told_at_ms: 0,
+        weights: Weights::new(shares).unwrap(),
+        policy: Default::default(),
+        first_registration_at_ms: None,
+        rules: Default::default(),
+        bucket_order: Vec::new(),
+        rolled_back: Vec::new(),
+        release_order: vec![group("v1"), group("v2")],
+        baseline: None,
+    };
+    let mut world = World::with(&[]);
+    let report = Register {
+        service: service("s"),
+        instance: spec("v1", "v1-0"),
+        ttl: Default::default(),
+        at_ms: 0,
+        known_route: Some(Box::new(known_route)),
+    };
+    world.ask(&Command::Register(report)).unwrap();
+    world.grow("s", "v2", 1);
+
+    let bake = Command::StartRollout(StartRollout {
+        plan: Plan {
+            is_bake: true,
+            ..Plan::default()
+        },
+        ..asked(&[("s", "v2")])
+    });
+    let switch = ServiceShift {
+        min_ready: Some(1),
+        ..to("s", switch("v2"))
+    };
+    let switch = shift(vec![switch], change());
+    world.ask(&bake).unwrap();
+    assert_eq!(world.refused(&switch).overrides(), ["force"]);
+
+    world.ask(&steer(Action::Promote)).unwrap();
+    world.ask(&switch).unwrap();
+    world.ask(&bake).unwrap();
+    assert_eq!(world.stage(), "progressing: v2=10000");
 }

@@ -267,7 +267,6 @@ fn report_only_holds_and_blocks_the_switch_even_after_a_shift() {
     for away in [
         canary("v2", 25, false),
         Target::Weights(Weights::new(lower).unwrap()),
-        switch_to("v1"),
     ] {
         world.log.shift("s", away);
         let switched = world.log.try_shift("s", switch_to("v2"), Change::default());
@@ -319,4 +318,30 @@ fn pass_at_full_traffic_is_reused_unless_it_was_shorter() {
     assert_eq!(world.stage(), "passed at 10000");
     world.log.start(bake_for(1_800));
     assert_eq!(world.stage(), "progressing at 10000");
+}
+
+#[test]
+fn pass_is_not_reused_after_a_reinstall() {
+    let mut world = switched();
+    bake(&mut world);
+
+    world.log.grow("s", "v2");
+    world.canary = failing(0.3);
+    bake(&mut world);
+    assert_eq!(weight(&world), 0);
+}
+
+#[test]
+fn script_does_not_override_an_operator_who_moved_traffic_away() {
+    let mut world = with_canary(25, HEALTHY);
+    bake(&mut world);
+    world.log.shift("s", switch_to("v1"));
+
+    for line in [switch_to("v2"), canary("v2", 25, false)] {
+        let rejection = world
+            .log
+            .try_shift("s", line, Change::default())
+            .unwrap_err();
+        assert_eq!(rejection.overrides(), ["retry"]);
+    }
 }

@@ -207,3 +207,14 @@ fn revived_release_stays_torn_down_until_it_is_deployed() {
         Line::Succeeded
     );
 }
+
+#[test]
+fn stale_job_that_switches_back_fails_and_keeps_the_newer_release() {
+    let mut team = cancelled_after(6);
+    let mut stale = Job::new("blue", Flags::default());
+    stale.line = Line::Switch;
+    stale.run(&mut team, 4);
+
+    assert_eq!(stale.line, Line::Failed);
+    assert_eq!(team.log.group("green").len(), 2);
+}

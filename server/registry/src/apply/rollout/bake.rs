@@ -5,13 +5,15 @@ use std::sync::Arc;
 use crate::apply::rollout::by_operator;
 use crate::apply::shift::unknown_group;
 use crate::model::command::{Change, NewCanary, StartRollout};
-use crate::model::group::Group;
+use crate::model::group::{Group, GroupState};
+use crate::model::history::ChangeKind;
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::outcome::{Done, Outcome};
-use crate::model::rejection::{Invalid, Rejection, RolloutRefusal};
+use crate::model::rejection::{DeployRefusal, Invalid, Rejection, RolloutRefusal};
 use crate::model::revision::Position;
 use crate::model::rollout::{Canary, Cause, Finding, Plan, Rollout, State};
-use crate::model::route::WHOLE;
+use crate::model::route::{Route, WHOLE};
+use crate::model::service::Service;
 use crate::model::state::Registry;
 
 impl Registry {
@@ -48,7 +50,9 @@ impl Registry {
             let is_final = matches!(previous.state, State::Passed | State::NotAnalyzed)
                 && previous.has_all_traffic()
                 && share == WHOLE;
-            let is_enough = previous.plan.covers(&plan) && !request.replace;
+            let is_enough = previous.plan.covers(&plan)
+                && !request.replace
+                && !service.has_process_since(&named.group, previous.revision);
             if is_final && (is_enough || !has_controls) {
                 return Ok(self.join(at, Arc::clone(previous)));
             }
@@ -150,31 +154,60 @@ impl Registry {
             let NewCanary { service, group } = named.clone();
             return Err(RolloutRefusal::HasNoCalls { service, group }.into());
         }
-        service.check_no_newer_control(&named.group)?;
 
-        // At 100%, the controls are the releases that a rollback would return to.
-        let is_control = |name: &&GroupName| {
-            **name != named.group && service.group(name).is_some_and(Group::can_be_restored)
-        };
-        let controls = match route.weights.only() {
-            Some(_) => service
-                .replaced_by(&named.group)
-                .filter(is_control)
-                .cloned()
-                .collect(),
-            None => {
-                let weighted = route.weights.iter().map(|(name, _)| name);
-                weighted.filter(is_control).cloned().collect()
+        let controls = controls_of(service, route, group);
+        if let Some(newer) = controls
+            .iter()
+            .find(|name| service.is_older(&named.group, name))
+        {
+            let NewCanary { service, group } = named.clone();
+            let newer = newer.clone();
+            return Err(DeployRefusal::Superseded {
+                service,
+                group,
+                newer,
             }
-        };
+            .into());
+        }
 
+        let control_capacity = match group.capacity_before_raise {
+            0 => service.capacity_of(&controls),
+            recorded => recorded,
+        };
         Ok(Canary {
             service: named.service.clone(),
             group: named.group.clone(),
-            control_capacity: group.capacity_before_raise,
+            control_capacity,
             baseline_until_ms: group.raise.as_ref().map_or(0, |raise| raise.at_ms),
             controls,
             restarts: Vec::new(),
         })
     }
+}
+
+/// The releases that a bake compares with and steps back to.
+fn controls_of(service: &Service, route: &Route, baked: &Group) -> Vec<GroupName> {
+    let replaced: Vec<_> = service.replaced_by(&baked.name).collect();
+    let is_recovered = service
+        .history()
+        .any(|change| matches!(change.kind, ChangeKind::Recovered { .. }));
+
+    let is_control = |other: &&Group| {
+        if route.weights.only().is_none() {
+            route.weights.get(&other.name) > 0
+        } else if replaced.is_empty() && is_recovered {
+            // The registry has lost the record of what this release replaced. While any candidate
+            // is running, that must not be mistaken for a first deploy.
+            let state = service.group_state(&other.name);
+            other.instances > 0 && matches!(state, Some(GroupState::Standby | GroupState::Dark))
+        } else {
+            replaced.contains(&&other.name) && other.can_be_restored()
+        }
+    };
+
+    let others = service.groups().filter(|other| other.name != baked.name);
+    others
+        .filter(is_control)
+        .map(|other| other.name.clone())
+        .collect()
 }

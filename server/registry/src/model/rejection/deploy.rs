@@ -29,6 +29,27 @@ pub enum DeployRefusal {
         /// The replaced release.
         group: GroupName,
     },
+    /// An operator moved all traffic away from the release during its deploy.
+    #[error("traffic was moved away from {service} {group} during its deploy. Nothing was changed")]
+    Withdrawn {
+        /// The service.
+        service: ServiceName,
+        /// The release.
+        group: GroupName,
+    },
+    /// A bake could only step back to a newer release.
+    #[error(
+        "{service} {group} can't be baked, because {newer} is a newer release. Either this job is \
+         out of date, or a new build reused the name without starting as a canary"
+    )]
+    Superseded {
+        /// The service.
+        service: ServiceName,
+        /// The release in the request.
+        group: GroupName,
+        /// The newer release.
+        newer: GroupName,
+    },
     /// A shift would send more traffic to a release whose latest bake hasn't passed.
     #[error("{service} {group} hasn't passed its latest bake ({state}). Nothing was changed")]
     BakeNotPassed {
@@ -74,8 +95,10 @@ impl DeployRefusal {
             Self::OtherCanary { service, .. } | Self::NotSwitched { service, .. } => {
                 NextStep::new("To see the current weights", Verb::Status).service(service)
             }
-            Self::AlreadyReplaced { service, .. } => {
-                NextStep::new("To see what replaced it", Verb::History).service(service)
+            Self::AlreadyReplaced { service, .. }
+            | Self::Withdrawn { service, .. }
+            | Self::Superseded { service, .. } => {
+                NextStep::new("To see what happened", Verb::History).service(service)
             }
             Self::BakeNotPassed { service, group, .. }
             | Self::Baking {

@@ -7,6 +7,7 @@
 use crate::model::group::{Group, GroupState};
 use crate::model::instance::Status;
 use crate::model::name::GroupName;
+use crate::model::revision::Revision;
 use crate::model::service::Service;
 
 impl Service {
@@ -24,9 +25,13 @@ impl Service {
     /// Whether a self-registered process has started in a group since it lost its traffic. Pods
     /// don't count, because a teardown doesn't stop them.
     pub fn may_run_new_build(&self, group: &Group) -> bool {
-        self.leased_instances().any(|instance| {
-            *instance.group() == group.name && instance.address_since() > group.idle_since
-        })
+        self.has_process_since(&group.name, group.idle_since)
+    }
+
+    /// Whether a group has a self-registered process that started after `revision`.
+    pub(crate) fn has_process_since(&self, group: &GroupName, revision: Revision) -> bool {
+        self.leased_instances()
+            .any(|instance| instance.group() == group && instance.address_since() > revision)
     }
 
     /// The older releases that `successor` took its traffic from and that still exist.
