@@ -14,6 +14,7 @@ use rand::{Rng, RngExt as _};
 use trimtab_proto::calls::Status;
 use trimtab_registry::rollout::Plan;
 
+use crate::findings::Expected;
 use crate::run::{End, Moment};
 
 /// The median of the usual latency, in milliseconds. It is log-normal, with a sigma of 0.5.
@@ -24,8 +25,7 @@ pub(crate) struct Case {
     /// Its name in the message of a failed test.
     pub(crate) name: &'static str,
     pub(crate) verdict: Verdict,
-    /// The message at the end must have this text.
-    pub(crate) says: &'static str,
+    pub(crate) expected: Expected,
     /// What else must be true at the end.
     pub(crate) also: fn(&End) -> bool,
     /// Changes a call, which at first is a usual and successful one.
@@ -76,13 +76,13 @@ pub(crate) struct Call {
 pub(crate) const fn case(
     name: &'static str,
     verdict: Verdict,
-    says: &'static str,
+    expected: Expected,
     change: fn(&mut Call),
 ) -> Case {
     Case {
         name,
         verdict,
-        says,
+        expected,
         also: |_| true,
         change,
         bucket: |_, _| None,

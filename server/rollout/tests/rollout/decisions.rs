@@ -129,8 +129,8 @@ fn client_errors_count_only_beyond_those_of_the_control() {
 fn slower_release_is_rolled_back_unless_it_gets_fast_in_time() {
     let mut world = with(taking(30.0), Plan::default());
     assert_eq!(world.answer(), "rolled back at 5000");
-    world.assert_says("the mean latency of s v2 is 30.0 ms");
-    world.assert_says("The threshold is 24.0 ms");
+    world.assert_has(finding!(Finding::Mean(Mean::Beyond(Quantity::Latency, ms))
+        if (ms.canary() - 30.0).abs() < 0.05 && (ms.threshold() - 24.0).abs() < 0.05));
 
     let mut world = with(taking(30.0), Plan::default());
     world.run_to("progressing at 5000");
@@ -240,7 +240,9 @@ fn bad_release_is_held_until_the_control_can_take_its_calls() {
     let mut world = with(failing(1.0), Plan::default());
     world.log.empty("v1");
     assert_eq!(world.answer(), "held at 100");
-    world.assert_says("It is not rolled back, because the calls of service s would go to v1");
+    world.assert_has(clause!(Clause::NoRollback(why)
+        if matches!(&why[..], [Clause::Text(rejection)]
+            if rejection.starts_with("the calls of service s would go to v1"))));
     world.canary = HEALTHY;
     world.run(600);
     world.elect();
@@ -309,6 +311,7 @@ fn one_bad_service_rolls_back_all_services() {
         ..World::of(&["s", "t", "u"], Plan::default())
     };
     assert_eq!(world.answer(), "rolled back at 100");
+    world.assert_has(clause!(Clause::Found(service, _) if service.as_str() == "s"));
     world.assert_has(finding!(Finding::Errors(Errors::Overall {
         fault: Fault::Failure,
         ..

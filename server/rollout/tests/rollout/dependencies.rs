@@ -2,9 +2,10 @@
 
 use trimtab_load::causes::Trouble;
 use trimtab_registry::rollout::{Plan, State};
+use trimtab_rollout::finding::{Finding, Mean, Quantity};
 use trimtab_rollout::reason::Clause;
 
-use crate::findings::clause;
+use crate::findings::{clause, finding};
 use crate::world::{HEALTHY, World, failing};
 
 /// A rollout in its bake, whose two releases then fail 70% of their calls.
@@ -111,13 +112,14 @@ fn with_outgoing_calls(factor: u64, fails: bool, is_verified: bool) -> World {
 
 #[test]
 fn reported_calls_of_a_release_feed_the_signal_of_outgoing_calls() {
-    for (factor, fails, says) in [
-        (10, false, "number of calls to db"),
-        (1, true, "rate of failed calls to db"),
+    for (factor, fails, expected) in [
+        (10, false, Quantity::PerRequest("calls to db".into())),
+        (1, true, Quantity::ErrorRate("calls to db".into())),
     ] {
         let world = with_outgoing_calls(factor, fails, true);
-        assert_eq!(world.log.rollout().state, State::RolledBack, "{says}");
-        world.assert_says(says);
+        assert_eq!(world.log.rollout().state, State::RolledBack, "{expected:?}");
+        world.assert_has(finding!(Finding::Mean(Mean::Beyond(quantity, _))
+            if *quantity == expected));
     }
     with_outgoing_calls(1, false, true).assert_says("outgoing-calls");
 }

@@ -206,17 +206,19 @@ fn latency_that_open_streams_hide_is_not_judged() {
 
 #[test]
 fn reason_to_wait_has_the_threshold_that_the_canary_misses() {
-    for (fails, reason) in [
-        (0.24, "The bake allows 22."),
-        (0.217, "Its true rate may be"),
-    ] {
+    let held = |fails| {
         let mut world = World {
             canary: failing(fails),
             ..World::small(3, failing(0.201))
         };
         assert_eq!(world.answer(), "held at 5000");
-        world.assert_says(reason);
-    }
+        world
+    };
+    held(0.24).assert_has(
+        finding!(Finding::Errors(Errors::AboveBakeLimit { limit, .. })
+            if (0.22..0.23).contains(limit)),
+    );
+    held(0.217).assert_has(finding!(Finding::Errors(Errors::NotProvenLow { .. })));
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! Matches the typed reason for a decision, so that tests don't depend on its wording.
 
-use trimtab_rollout::finding::Finding;
-use trimtab_rollout::reason::Clause;
+use trimtab_proto::calls::Status;
+use trimtab_rollout::finding::{Caveat, Control, Errors, Finding, Mean, Quantity};
+use trimtab_rollout::reason::{Clause, Reason};
+
+use crate::run::End;
 
 /// A predicate on a `Reason`: whether it includes a finding that matches the pattern.
 macro_rules! finding {
@@ -24,6 +27,67 @@ macro_rules! clause {
 }
 
 pub(crate) use {clause, finding};
+
+/// The explanation that a rollout must end with.
+#[derive(Clone, Copy)]
+pub(crate) enum Expected {
+    Any,
+    Has(fn(&Reason) -> bool),
+    /// The canary's errors include this status.
+    ErrorStatus(&'static str),
+    /// The canary has too many errors in this method.
+    ErrorsIn(&'static str),
+    /// The canary returns this HTTP status too often in this method.
+    StatusIn(&'static str, u16),
+    /// The operator is advised to drain this instance.
+    Drain(&'static str),
+    /// Part of a message that has no typed form, such as the summary of a shipped release.
+    Text(&'static str),
+}
+
+pub(crate) const ANY_LATENCY: Expected = Expected::Has(finding!(Finding::Mean(Mean::Beyond(
+    Quantity::Latency | Quantity::MethodLatency(_) | Quantity::Percentile(_),
+    _
+))));
+
+pub(crate) const NO_ROLLBACK_TO_FAILING_CONTROL: Expected =
+    Expected::Has(clause!(Clause::NoRollback(why)
+        if matches!(all(why)[..], [Finding::Control(Control::Unsuccessful(_))])));
+
+impl Expected {
+    pub(crate) fn matches(self, end: &End) -> bool {
+        let mut findings = all(&end.reason.clauses).into_iter();
+        match self {
+            Self::Any => true,
+            Self::Has(is_expected) => is_expected(&end.reason),
+            Self::ErrorStatus(name) => findings.any(|finding| match finding {
+                Finding::Errors(Errors::InMethod { status, .. }) => {
+                    status.is_some_and(|status| status.to_string() == name)
+                }
+                Finding::Errors(Errors::MostFrequent(most)) => {
+                    most.iter().any(|(status, _)| status == name)
+                }
+                _ => false,
+            }),
+            Self::ErrorsIn(name) => findings.any(|finding| {
+                matches!(finding, Finding::Errors(Errors::InMethod { method, .. })
+                    if method == name)
+            }),
+            Self::StatusIn(name, code) => findings.any(|finding| {
+                matches!(finding, Finding::Errors(Errors::InMethod { method, status, .. })
+                    if method == name && *status == Some(Status::http(code)))
+            }),
+            Self::Drain(id) => findings.any(|finding| match finding {
+                Finding::CanDrain(instance)
+                | Finding::Mean(Mean::Caveat(Caveat::SlowInstance { instance, .. })) => {
+                    instance.as_str() == id
+                }
+                _ => false,
+            }),
+            Self::Text(text) => end.message.contains(text),
+        }
+    }
+}
 
 pub(crate) fn all(clauses: &[Clause]) -> Vec<&Finding> {
     let findings = clauses.iter().flat_map(|clause| match clause {

@@ -14,7 +14,11 @@ use trimtab_proto::v1::SignalAnswer::{self, Inconclusive, NotJudged, Passes, Wor
 use trimtab_registry::instance::Metadata;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::Judge;
+use trimtab_rollout::finding::{Finding, NoData, ScrapeProblem};
+use trimtab_rollout::reason::Clause;
 
+use crate::findings::Expected::Has;
+use crate::findings::finding;
 use crate::registry::Log;
 use crate::run::{End, Run};
 
@@ -349,8 +353,18 @@ fn without_reports(counted: Option<f64>, seed: u64) -> End {
 
 #[test]
 fn canary_that_cannot_be_observed_or_loses_calls_is_held_at_its_first_step() {
+    let below_share = Has(finding!(Finding::BelowShare { .. }));
+    let unreadable = Has(finding!(Finding::NoData(
+        NoData::Scrape(ScrapeProblem::Unreadable(..))
+            | NoData::UnusableCounts(None | Some(ScrapeProblem::Unreadable(..)))
+    )));
+    let suggests_if_no_data = |end: &End| {
+        finding!(Finding::NoData(NoData::NoTrafficSource(_)))(&end.reason)
+            || end.reason.clauses.contains(&Clause::BaselineRequired)
+    };
+
     for seed in 0..10 {
-        for (counted, reason) in [(Some(0.7), "where its share was"), (None, "cannot be read")] {
+        for (counted, expected) in [(Some(0.7), below_share), (None, unreadable)] {
             let end = without_reports(counted, seed);
             assert_eq!(
                 (end.state, end.shares.last()),
@@ -358,7 +372,7 @@ fn canary_that_cannot_be_observed_or_loses_calls_is_held_at_its_first_step() {
                 "{end:?}"
             );
             assert!(
-                end.message.contains(reason) && !end.message.contains("--if-no-data"),
+                expected.matches(&end) && !suggests_if_no_data(&end),
                 "{end:?}"
             );
         }

@@ -6,8 +6,11 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_registry::rollout::{IfNoData, Plan, State};
+use trimtab_rollout::finding::{Finding, Mean, NoData, Quantity, QueryProblem};
 use trimtab_rollout::{Queries, Query, QueryTarget, check_queries};
 
+use crate::findings::Expected::{self, Any, Has, Text};
+use crate::findings::finding;
 use crate::registry::Log;
 use crate::run::{End, Run};
 
@@ -40,16 +43,16 @@ fn run(must_not_fall: bool, answer: fn([f64; 2]) -> Answer) -> (End, Vec<QueryTa
 }
 
 #[track_caller]
-fn assert_ends(end: &End, state: State, share: u32, text: &str) {
+fn assert_ends(end: &End, state: State, share: u32, expected: Expected) {
     let highest = end.shares.iter().max();
     assert_eq!((end.state, highest), (state, Some(&share)), "{end:?}");
-    assert!(end.message.contains(text), "{end:?}");
+    assert!(expected.matches(end), "{end:?}");
 }
 
 #[test]
 fn equal_values_pass_and_their_windows_do_not_overlap() {
     let (end, asked) = run(true, |values| Ok(values.map(Some)));
-    assert_ends(&end, State::Done, 100, "queries");
+    assert_ends(&end, State::Done, 100, Text("queries"));
     assert!(!end.message.contains("no result in queries"), "{end:?}");
     assert!(asked.len() >= 10);
     assert!(
@@ -67,39 +70,39 @@ fn equal_values_pass_and_their_windows_do_not_overlap() {
 fn value_is_worse_only_in_the_direction_of_its_query() {
     let falls: fn([f64; 2]) -> Answer = |[_, control]| Ok([Some(0.0), Some(control)]);
     let rises: fn([f64; 2]) -> Answer = |[canary, control]| Ok([Some(3.0 * canary), Some(control)]);
-    assert_ends(
-        &run(true, falls).0,
-        State::RolledBack,
-        50,
-        "query `paid` of s v2 is 0.000",
-    );
-    assert_ends(&run(false, rises).0, State::RolledBack, 50, "query `paid`");
-    assert_ends(&run(false, falls).0, State::Done, 100, "");
-    assert_ends(&run(true, rises).0, State::Done, 100, "");
+    let is_zero = finding!(Finding::Mean(Mean::Beyond(Quantity::Query(name), metric))
+        if name == "paid" && metric.canary == Some(0.0));
+    let is_beyond = finding!(Finding::Mean(Mean::Beyond(Quantity::Query(name), _))
+        if name == "paid");
+    assert_ends(&run(true, falls).0, State::RolledBack, 50, Has(is_zero));
+    assert_ends(&run(false, rises).0, State::RolledBack, 50, Has(is_beyond));
+    assert_ends(&run(false, falls).0, State::Done, 100, Any);
+    assert_ends(&run(true, rises).0, State::Done, 100, Any);
 }
 
 #[test]
 fn query_that_fails_holds_the_rollout_at_a_low_share() {
     let (end, _) = run(true, |_| Err("no such function".to_owned()));
-    assert_ends(
-        &end,
-        State::Held,
-        5,
-        "the query `paid` has failed: no such function",
-    );
+    let failed = finding!(Finding::NoData(NoData::Query(name, QueryProblem::Failed(error)))
+        if name == "paid" && error == "no such function");
+    assert_ends(&end, State::Held, 5, Has(failed));
 }
 
 #[test]
 fn query_that_returns_nothing_does_not_pass() {
     let (end, _) = run(true, |[_, control]| Ok([None, Some(control)]));
-    assert_ends(&end, State::Held, 50, "has returned no value for v2");
+    let is_empty = finding!(Finding::NoData(NoData::Query(name, QueryProblem::Empty(group)))
+        if name == "paid" && group.as_str() == "v2");
+    assert_ends(&end, State::Held, 50, Has(is_empty));
 }
 
 #[test]
 fn zero_for_both_releases_passes_only_if_the_value_must_not_rise() {
     let zeros: fn([f64; 2]) -> Answer = |_| Ok([Some(0.0); 2]);
-    assert_ends(&run(true, zeros).0, State::Held, 50, "so it cannot fall");
-    assert_ends(&run(false, zeros).0, State::Done, 100, "");
+    let cannot_fall = finding!(Finding::NoData(NoData::Query(name, QueryProblem::CannotFall))
+        if name == "paid");
+    assert_ends(&run(true, zeros).0, State::Held, 50, Has(cannot_fall));
+    assert_ends(&run(false, zeros).0, State::Done, 100, Any);
 }
 
 #[test]

@@ -20,7 +20,11 @@ use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::calls::Status;
 use trimtab_registry::rollout::{Plan, State};
+use trimtab_rollout::finding::{Errors, Finding, Response};
+use trimtab_rollout::reason::Reason;
 
+use crate::findings::Expected::{self, ErrorStatus, Has, StatusIn};
+use crate::findings::{ANY_LATENCY, all, finding};
 use crate::registry::Log;
 use crate::responses::Caller;
 use crate::run::{End, Moment, Run};
@@ -28,16 +32,28 @@ use crate::run::{End, Moment, Run};
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
 
 /// What the rollback of each bad release must name.
-const CAUSES: [(&str, &str); 6] = [
-    ("bad-aiohttp-route", "`GET /invoices/*` of s v2 answers 404"),
-    ("bad-express-redirect", "GET /auth/sso"),
-    ("bad-axios-garbage", "`GET /rates` lost the field"),
-    ("bad-fastapi-cpu", "latency"),
+const CAUSES: [(&str, Expected); 6] = [
+    ("bad-aiohttp-route", StatusIn("GET /invoices/*", 404)),
+    ("bad-express-redirect", Has(names_sso_method)),
+    (
+        "bad-axios-garbage",
+        Has(
+            finding!(Finding::Response(Response::Lost { method, feature, .. })
+                if method == "GET /rates" && feature.starts_with("field ")),
+        ),
+    ),
+    ("bad-fastapi-cpu", ANY_LATENCY),
     (
         "bad-flask-cors",
-        "`GET /public/widget` lost the header `access-control-allow-origin`: v1 sends it in 100% of its responses, and v2 in 0%",
+        Has(finding!(
+            Finding::Response(Response::Lost { method, feature, lacking: Some(lacking), .. })
+                if method == "GET /public/widget"
+                    && feature == "header access-control-allow-origin"
+                    && lacking.control <= 0.005
+                    && lacking.canary >= 0.995
+        )),
     ),
-    ("bad-uvicorn-upload", "503"),
+    ("bad-uvicorn-upload", ErrorStatus("503")),
 ];
 
 /// The calls of one recorded minute to v1 and to v2, each with its method and its traits.
@@ -52,6 +68,19 @@ fn each_recorded_release_gets_its_verdict() {
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
 fn each_recorded_release_gets_its_verdict_with_20_seeds() {
     check(20);
+}
+
+fn names_sso_method(reason: &Reason) -> bool {
+    let is_sso = |method: &str| method.starts_with("GET /auth/sso");
+    all(&reason.clauses)
+        .into_iter()
+        .any(|finding| match finding {
+            Finding::Errors(Errors::InMethod { method, .. }) => is_sso(method),
+            Finding::Errors(Errors::MostFrequent(most)) => {
+                most.iter().any(|(_, method)| is_sso(method))
+            }
+            _ => false,
+        })
 }
 
 fn check(seeds: u64) {
@@ -73,7 +102,7 @@ fn check(seeds: u64) {
             median(ends.iter().map(|end| end.minute)).unwrap()
         );
         let wrong = Vec::from_iter(ends.iter().filter(|end| match cause {
-            Some((_, cause)) => end.state != State::RolledBack || !end.message.contains(cause),
+            Some((_, cause)) => end.state != State::RolledBack || !cause.matches(end),
             None => end.state != State::Done || end.was_held(),
         }));
         // This release fails 0.36 % of its calls, which is within the margin of the bake's proof.

@@ -82,7 +82,7 @@ fn is_right(case: &Case, end: &End) -> bool {
         Verdict::Held(share) => end.state == State::Held && end.shares.last() == Some(&share),
         Verdict::RolledBack(_) => end.state == State::RolledBack,
     };
-    has_state && end.message.contains(case.says) && (case.also)(end)
+    has_state && case.expected.matches(end) && (case.also)(end)
 }
 
 fn run(case: &Case, seed: u64) -> End {

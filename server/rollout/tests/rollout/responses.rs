@@ -6,6 +6,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_client_core::traits::{Sampler, Traits};
+use trimtab_load::rate::Fault;
 use trimtab_load::samples::Sampled;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::median;
@@ -14,9 +15,11 @@ use trimtab_proto::calls::{Outcome, Status};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::check_options;
-use trimtab_rollout::finding::{Finding, Response};
+use trimtab_rollout::finding::{Control, Errors, Finding, Response};
+use trimtab_rollout::reason::Clause;
 
-use crate::findings::finding;
+use crate::findings::Expected::{self, Any, Drain, Has, Text};
+use crate::findings::{NO_ROLLBACK_TO_FAILING_CONTROL, all, clause, finding};
 use crate::registry::Log;
 use crate::releases::count;
 use crate::run::{End, Moment, Run};
@@ -163,9 +166,9 @@ fn run_with_elections(
     })
 }
 
-/// Each of some seeds must end in this state, with this text in its message.
+/// Each of some seeds must end in this state, for the expected reason.
 #[track_caller]
-fn check(ignore: &[&str], state: State, text: &str, change: fn(&mut Call)) -> Vec<End> {
+fn check(ignore: &[&str], state: State, expected: Expected, change: fn(&mut Call)) -> Vec<End> {
     let ends = Vec::from_iter((0..3).map(|seed| run(20, ignore, seed, change)));
     println!(
         "{:.1} min: {}",
@@ -173,7 +176,7 @@ fn check(ignore: &[&str], state: State, text: &str, change: fn(&mut Call)) -> Ve
         ends[0].message
     );
     for end in &ends {
-        assert!(end.state == state && end.message.contains(text), "{end:?}");
+        assert!(end.state == state && expected.matches(end), "{end:?}");
         assert!(state != State::Done || !end.was_held(), "{end:?}");
     }
     ends
@@ -184,24 +187,29 @@ fn check(ignore: &[&str], state: State, text: &str, change: fn(&mut Call)) -> Ve
 fn check_lost(in_method: &str, lost: &str, change: fn(&mut Call)) {
     let is_expected = finding!(Finding::Response(Response::Lost { method, feature, .. })
         if method.starts_with(in_method) && feature.starts_with(lost));
-    for end in check(&[], State::RolledBack, "", change) {
+    for end in check(&[], State::RolledBack, Any, change) {
         assert!(is_expected(&end.reason), "{end:?}");
     }
 }
 
 #[test]
 fn lost_header_is_named_with_its_method_before_the_bake() {
-    let text =
-        "`GET /b` lost the header `etag`: v1 sends it in 100% of its responses, and v2 in 0%";
-    let ends = check(&[], State::RolledBack, text, |call| {
+    let expected = Has(finding!(
+        Finding::Response(Response::Lost { method, feature, lacking: Some(lacking), .. })
+            if method == "GET /b"
+                && feature == "header etag"
+                && lacking.control <= 0.005
+                && lacking.canary >= 0.995
+    ));
+    let ends = check(&[], State::RolledBack, expected, |call| {
         call.lose_if(call.is_canary && call.method == "GET /b", "header");
     });
     assert!(ends.iter().all(|end| !end.shares.contains(&50)), "{ends:?}");
-    assert!(
-        ends[0]
-            .message
-            .ends_with("--ignore 'responses:header etag'")
-    );
+    let hint = Finding::CanIgnore {
+        signal: "responses",
+        detail: Some("header etag".to_owned()),
+    };
+    assert_eq!(all(&ends[0].reason.clauses).pop(), Some(&hint));
 }
 
 #[test]
@@ -225,7 +233,7 @@ fn fast_errors_with_the_status_200_are_rolled_back_although_the_control_fails_2_
 
 #[test]
 fn lost_trait_causes_no_rollback_to_a_control_that_fails_often() {
-    check(&[], State::Held, "is not rolled back, because", |call| {
+    check(&[], State::Held, NO_ROLLBACK_TO_FAILING_CONTROL, |call| {
         // At a lower share, the canary has too few calls to prove that the control is worse.
         call.lose_if(call.is_canary && call.at.share > 0.2, "header");
         if !call.is_canary && call.draws[0] < 0.2 {
@@ -247,20 +255,22 @@ fn break_control(call: &mut Call) -> bool {
 
 #[test]
 fn errors_of_a_broken_control_do_not_become_its_usual_responses() {
-    check(&[], State::Done, "responses", |call| {
+    check(&[], State::Done, Text("responses"), |call| {
         break_control(call);
     });
 }
 
 #[test]
 fn canary_is_not_rolled_back_to_a_control_that_sends_errors_with_the_status_200() {
-    let text = "is not rolled back, because s v1 has lost the field";
-    check(&[], State::Held, text, |call| {
+    let expected = Has(clause!(Clause::NoRollback(why)
+        if matches!(all(why)[..], [Finding::Control(Control::Lost { feature, .. })]
+            if feature.starts_with("field "))));
+    check(&[], State::Held, expected, |call| {
         if break_control(call) {
             call.row.sums.micros = 500;
         }
     });
-    check(&[], State::Held, text, |call| {
+    check(&[], State::Held, expected, |call| {
         break_control(call);
         if call.is_canary && call.at.minute > 7.0 && call.draws[0] < 0.05 {
             call.row.status = Status::http(500);
@@ -286,7 +296,11 @@ fn new_leader_knows_that_the_control_has_lost_a_trait() {
 
 #[test]
 fn canary_that_does_more_harm_than_a_lost_trait_of_the_control_is_rolled_back() {
-    check(&[], State::RolledBack, "fail", |call| {
+    let fails = finding!(Finding::Errors(Errors::Overall {
+        fault: Fault::Failure,
+        ..
+    }));
+    check(&[], State::RolledBack, Has(fails), |call| {
         if call.method == "GET /c" {
             break_control(call);
         }
@@ -331,7 +345,7 @@ fn release_that_returns_only_empty_lists_is_rolled_back() {
 
 #[test]
 fn identical_release_ships_although_most_lists_are_empty() {
-    check(&[], State::Done, "responses", |call| {
+    check(&[], State::Done, Text("responses"), |call| {
         call.lose_if(call.draws[0] < 0.8, "field");
     });
 }
@@ -341,7 +355,7 @@ fn new_field_and_header_are_shipped_and_the_message_says_what_was_not_looked_at(
     let ends = check(
         &[],
         State::Done,
-        "The values in responses were not looked at",
+        Text("The values in responses were not looked at"),
         |call| {
             call.traits.extend(
                 ["field tax", "header link"]
@@ -359,10 +373,15 @@ fn new_field_and_header_are_shipped_and_the_message_says_what_was_not_looked_at(
 
 #[test]
 fn release_that_begins_to_compress_is_shipped() {
-    check(&[], State::Done, "none of them by their fields", |call| {
-        call.is_compressed = call.is_canary;
-        call.row.sums.bytes /= if call.is_canary { 30 } else { 1 };
-    });
+    check(
+        &[],
+        State::Done,
+        Text("none of them by their fields"),
+        |call| {
+            call.is_compressed = call.is_canary;
+            call.row.sums.bytes /= if call.is_canary { 30 } else { 1 };
+        },
+    );
 }
 
 #[test]
@@ -375,7 +394,9 @@ fn lost_field_is_found_although_some_callers_ask_for_compression() {
 
 #[test]
 fn body_that_was_not_read_does_not_count_as_one_with_the_field() {
-    check(&[], State::RolledBack, "and v2 in 0%", |call| {
+    let never_sent = finding!(Finding::Response(Response::Lost { lacking: Some(lacking), .. })
+        if lacking.canary >= 0.995);
+    check(&[], State::RolledBack, Has(never_sent), |call| {
         call.is_compressed = call.draws[0] < 0.8;
         call.lose_if(call.is_canary, "field price");
     });
@@ -386,7 +407,7 @@ fn method_with_another_status_is_named_as_not_compared() {
     check(
         &[],
         State::Done,
-        "No response of `GET /b` was compared",
+        Text("No response of `GET /b` was compared"),
         |call| {
             if call.is_canary && call.method == "GET /b" {
                 call.row.status = Status::http(304);
@@ -402,12 +423,19 @@ fn ignored_field_or_method_is_shipped_and_hides_nothing_else() {
     check(
         &["responses:field price"],
         State::Done,
-        "responses",
+        Text("responses"),
         loses_price,
     );
-    check(&["responses:GET /a"], State::Done, "responses", loses_price);
+    check(
+        &["responses:GET /a"],
+        State::Done,
+        Text("responses"),
+        loses_price,
+    );
     let others = ["responses:field id", "responses:GET /b"];
-    check(&others, State::RolledBack, "`price`", loses_price);
+    let lost = finding!(Finding::Response(Response::Lost { feature, .. })
+        if feature == "field price");
+    check(&others, State::RolledBack, Has(lost), loses_price);
 }
 
 #[test]
@@ -428,7 +456,7 @@ fn ignored_name_without_its_kind_is_refused() {
 
 #[test]
 fn sticky_user_who_polls_another_format_does_not_decide() {
-    check(&[], State::Done, "responses", |call| {
+    check(&[], State::Done, Text("responses"), |call| {
         call.row.set = Some((call.draws[1] * 10.0) as u8);
         if call.draws[0] < 0.3 {
             (call.is_canary, call.row.set) = (true, Some(0));
@@ -439,7 +467,7 @@ fn sticky_user_who_polls_another_format_does_not_decide() {
 
 #[test]
 fn one_instance_that_loses_a_header_holds_the_rollout_and_is_named() {
-    check(&[], State::Held, "trimtab instance drain s v2-0", |call| {
+    check(&[], State::Held, Drain("v2-0"), |call| {
         call.lose_if(call.is_canary && call.instance == 0, "header");
     });
 }

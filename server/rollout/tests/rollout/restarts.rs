@@ -5,7 +5,7 @@ use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_rollout::finding::{Errors, Finding};
 
-use crate::findings::finding;
+use crate::findings::{all, finding};
 use crate::world::{HEALTHY, World, failing};
 
 /// Runs for 40 minutes. Each of these instances ends with its period in seconds, and is back after
@@ -36,10 +36,8 @@ fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
         );
         let signal = world.signal("restarts");
         assert_eq!(signal.answer(), SignalAnswer::Worse);
-        world.assert_says(&format!(
-            "3 instances of s v2 ended {} times",
-            signal.metrics[0].canary()
-        ));
+        world.assert_has(finding!(Finding::Restarts { instances, restarts, .. }
+            if instances.len() == 3 && restarts.canary == signal.metrics[0].canary() as usize));
         world.assert_has(finding!(Finding::Restarts {
             exit_code: Some(137),
             ..
@@ -56,13 +54,10 @@ fn verdict_names_crashes_before_the_calls_that_they_made_fail() {
     world.canary = failing(0.3);
 
     assert_eq!(world.answer(), "rolled back at 5000");
-    assert!(
-        world
-            .message()
-            .starts_with("instance v2-0 of s v2 ended once"),
-        "{}",
-        world.message()
-    );
+    world.assert_has(|reason| {
+        matches!(all(&reason.clauses)[..], [Finding::Restarts { instances, restarts, .. }, ..]
+            if *instances == ["v2-0".parse().unwrap()] && restarts.canary == 1)
+    });
     world.assert_has(finding!(Finding::Errors(Errors::Overall {
         fault: Fault::Failure,
         ..

@@ -2,7 +2,7 @@
 
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rollout::{Action, IfHeld, NotificationKind, Plan};
-use trimtab_rollout::finding::{Finding, Service};
+use trimtab_rollout::finding::{Control, Finding, Service};
 use trimtab_rollout::reason::Clause;
 use trimtab_rollout::{stored_checkpoint, watches_service};
 
@@ -99,7 +99,10 @@ fn worse_control_of_one_service_and_worse_canary_of_another_hold_the_rollout_in_
         world.run(10);
     }
     assert_eq!(world.stage(), "held at 5000");
-    world.assert_says("It is not rolled back, because s v1 has no success");
+    world.assert_has(clause!(Clause::NoRollback(why)
+        if matches!(&why[..], [Clause::Found(service, findings)]
+            if service.as_str() == "s"
+                && matches!(findings[..], [Finding::Control(Control::Unsuccessful(_))]))));
 }
 
 #[test]
@@ -305,7 +308,9 @@ fn rollout_is_held_if_the_control_is_too_small_for_a_step_back() {
     world.run_to("progressing at 5000");
     world.log.remove("v1-0", None);
     assert_eq!(world.answer(), "held at 5000");
-    world.assert_says("It does not step back, because group v1");
+    world.assert_has(clause!(Clause::NoStepBack(why)
+        if matches!(&why[..], [Clause::Text(rejection)]
+            if rejection.starts_with("group v1"))));
 }
 
 #[test]

@@ -1,12 +1,20 @@
 //! Healthy releases in services that make them look bad.
 
+use trimtab_load::rate::Fault;
 use trimtab_proto::calls::Status;
 use trimtab_registry::rollout::NotificationKind::SteppedBack;
+use trimtab_rollout::finding::{Errors, Finding};
 
 use super::Verdict::{Held, Shipped};
 use super::{Case, MEDIAN_MS, case, with_user};
+use crate::findings::Expected::{self, Any, Drain, Has, Text};
+use crate::findings::finding;
 
-const PASSED: &str = "it has passed in failures, successes, restarts, latency";
+const PASSED: Expected = Text("it has passed in failures, successes, restarts, latency");
+const FIRST_INSTANCE_FAILS: Expected = Has(
+    finding!(Finding::Errors(Errors::InInstance { fault: Fault::Failure, instance, zone, .. })
+        if instance.as_str() == "v2-0" && zone == "z0"),
+);
 
 #[rustfmt::skip]
 pub(crate) static CASES: &[Case] = &[
@@ -115,7 +123,7 @@ pub(crate) static CASES: &[Case] = &[
     }),
     Case {
         also: |end| !end.notifications.contains(&SteppedBack),
-        ..case("the control has a few long exports in the first step", Shipped, "it has passed in failures", |call| {
+        ..case("the control has a few long exports in the first step", Shipped, Text("it has passed in failures"), |call| {
             if (0.2..0.3).contains(&call.at.minute) && call.is_of_rare_method(0.04) {
                 call.ms = 120_000.0;
             }
@@ -127,22 +135,22 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         calls_per_second: |at| if at.shipped_for.is_some_and(|minutes| (2.0..12.0).contains(&minutes)) { 60.0 } else { 20.0 },
         watched_until: 40.0,
-        ..case("ships, and three times the calls overload it", Shipped, "", |call| call.slow_if(call.load > 15.0, 12.0))
+        ..case("ships, and three times the calls overload it", Shipped, Any, |call| call.slow_if(call.load > 15.0, 12.0))
     },
     Case {
         seconds_before: 20,
         also: |end| !end.notifications.contains(&SteppedBack),
-        ..case("has long polls, and began 20 s ago", Shipped, "it has passed in failures", |call| {
+        ..case("has long polls, and began 20 s ago", Shipped, Text("it has passed in failures"), |call| {
             // The first polls end 25 s after the service has begun.
             if call.is_of_rare_method(0.02 * f64::from(call.at.minute > 0.0)) {
                 call.ms = 25_000.0;
             }
         })
     },
-    case("one machine is 1.8 times as slow", Held(50), "trimtab instance drain s v2-0", |call| {
+    case("one machine is 1.8 times as slow", Held(50), Drain("v2-0"), |call| {
         call.slow_if(call.is_canary && call.instance == 0, 1.8);
     }),
-    case("one machine is 6 times as slow", Held(25), "trimtab instance drain s v2-0", |call| {
+    case("one machine is 6 times as slow", Held(25), Drain("v2-0"), |call| {
         call.slow_if(call.is_canary && call.instance == 0, 6.0);
     }),
     case("callers use one instance of the control, and both releases fail 10%", Shipped, PASSED, |call| {
@@ -157,10 +165,11 @@ pub(crate) static CASES: &[Case] = &[
     case("lessens an outage that began two minutes before", Shipped, PASSED, |call| {
         call.answer_if(call.at.minute > -2.0 && call.draw < if call.is_canary { 0.1 } else { 0.3 }, 500);
     }),
-    case("one machine fails each call", Held(1), "instance v2-0 of s v2 in zone z0 fails", |call| {
+    case("one machine fails each call", Held(1), FIRST_INSTANCE_FAILS, |call| {
         call.answer_if(call.is_canary && call.instance == 0, 500);
     }),
-    case("one machine fails 10%", Held(1), "trimtab instance drain s v2-0", |call| {
+    // After the third step back, only the stored message names the instance.
+    case("one machine fails 10%", Held(1), Text("trimtab instance drain s v2-0"), |call| {
         call.answer_if(call.is_canary && call.instance == 0 && call.draw < 0.1, 500);
     }),
     Case {

@@ -3,12 +3,24 @@
 
 use trimtab_registry::rollout::NotificationKind::ControlWorse;
 use trimtab_registry::rollout::{IfHeld, Plan};
+use trimtab_rollout::finding::{Control, Finding, Service};
+use trimtab_rollout::reason::Clause;
 
 use super::Verdict::{Held, Shipped};
 use super::{Call, Case, case, with_user};
+use crate::findings::Expected::{self, Has, Text};
+use crate::findings::{clause, finding};
 use crate::run::End;
 
-const THIRD_STEP_BACK: &str = "step back 3 times";
+const THIRD_STEP_BACK: Expected = Has(clause!(Clause::SteppedBackTooOften(3)));
+const NO_ROLLBACK: Expected = Has(clause!(Clause::NoRollback(_)));
+const CONTROL_FAILS: Expected = Has(finding!(Finding::Control(Control::Unsuccessful(_))));
+const CONTROL_WAS_WORSE: Expected =
+    Has(clause!(Clause::NoStepBack(why) if *why == [Clause::ControlWasWorse]));
+const SERVICE_FAILS: Expected = Has(
+    finding!(Finding::Service(Service::BeyondBaseline { metric, .. })
+        if metric.name == "failure rate"),
+);
 
 fn fail_tenant(call: &mut Call) {
     call.answer_if(call.is_canary && call.draw < 0.3, 500);
@@ -39,7 +51,7 @@ pub(crate) static CASES: &[Case] = &[
     },
     Case {
         bucket: |draw, other| with_user(50, 0.3, draw, other),
-        ..case("fails the tenant with bucket 50", Held(1), "the failure rate of all calls", fail_tenant)
+        ..case("fails the tenant with bucket 50", Held(1), SERVICE_FAILS, fail_tenant)
     },
     case("overloads a shared database", Held(1), THIRD_STEP_BACK, |call| {
         call.answer_if(call.at.share >= 0.5 && call.draw < 0.1, 503);
@@ -47,7 +59,7 @@ pub(crate) static CASES: &[Case] = &[
     case("overloads a shared database after 5 minutes", Held(1), THIRD_STEP_BACK, |call| {
         call.answer_if(call.at.share >= 0.5 && call.at.at_share_for > 5.0 && call.draw < 0.1, 503);
     }),
-    case("makes a shared database slow", Held(1), "the mean latency of all calls", |call| {
+    case("makes a shared database slow", Held(1), Text("the mean latency of all calls"), |call| {
         call.slow_if(call.at.share >= 0.5, 6.0);
     }),
     Case {
@@ -56,13 +68,13 @@ pub(crate) static CASES: &[Case] = &[
             call.answer_if(call.at.share == 1.0 && call.draw < 0.1, 503);
         })
     },
-    case("a job makes the service fail for 90 s in each 5 minutes", Held(1), "all calls", |call| {
+    case("a job makes the service fail for 90 s in each 5 minutes", Held(1), Text("all calls"), |call| {
         call.answer_if(call.at.minute.rem_euclid(5.0) > 3.5 && call.at.minute > 0.0 && call.draw < 0.3, 503);
     }),
     Case {
         also: |end| end.shares.ends_with(&[100, 90, 100]) && end.notifications.contains(&ControlWorse),
         watched_until: 45.0,
-        ..case("ships, a migration breaks the control, and a dependency is away", Shipped, "the control was worse", |call| {
+        ..case("ships, a migration breaks the control, and a dependency is away", Shipped, CONTROL_WAS_WORSE, |call| {
             let minutes = call.at.shipped_for.unwrap_or(0.0);
             let is_away = (3.0..5.0).contains(&minutes) || (12.0..14.0).contains(&minutes);
             call.answer_if(is_away || !call.is_canary && minutes > 1.0, 500);
@@ -71,21 +83,21 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         also: never_lowers_the_share,
         plan: roll_back_if_held,
-        ..case("the control begins to fail each call at 50%", Shipped, "A rollback may do harm", |call| {
+        ..case("the control begins to fail each call at 50%", Shipped, Text("A rollback may do harm"), |call| {
             call.answer_if(!call.is_canary && call.at.minute > 6.0, 500);
         })
     },
     Case {
         also: never_lowers_the_share,
         plan: roll_back_if_held,
-        ..case("the control cannot read what the canary has cached", Shipped, "A rollback may do harm", |call| {
+        ..case("the control cannot read what the canary has cached", Shipped, Text("A rollback may do harm"), |call| {
             call.answer_if(!call.is_canary && call.draw < call.at.share / 2.0 && call.at.share > 0.1, 500);
         })
     },
     Case {
         also: never_lowers_the_share,
         plan: roll_back_if_held,
-        ..case("the control answers 404 after a migration, and the canary fails 20%", Held(50), "is not rolled back", |call| {
+        ..case("the control answers 404 after a migration, and the canary fails 20%", Held(50), NO_ROLLBACK, |call| {
             let is_migrated = call.at.minute > 6.0;
             call.answer_if(is_migrated && call.draw < 0.2, 500);
             call.answer_if(is_migrated && !call.is_canary, 404);
@@ -93,7 +105,7 @@ pub(crate) static CASES: &[Case] = &[
     },
     Case {
         also: never_lowers_the_share,
-        ..case("overloads a shared database, and the control suffers more", Held(50), "v1 has no success", |call| {
+        ..case("overloads a shared database, and the control suffers more", Held(50), CONTROL_FAILS, |call| {
             call.answer_if(call.at.share >= 0.5 && call.draw < if call.is_canary { 0.1 } else { 0.5 }, 503);
         })
     },
