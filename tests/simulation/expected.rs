@@ -88,7 +88,7 @@ pub(crate) fn expect(
         GroupState::Active | GroupState::Standby => 1,
         GroupState::Dark => 2,
         GroupState::Retiring => 3,
-        GroupState::Remote | GroupState::RolledBack => 4,
+        GroupState::Remote | GroupState::RolledBack | GroupState::TornDown => 4,
     };
     let levels = match policy.fallback {
         FallbackPolicy::None => vec![0],

@@ -223,7 +223,11 @@ fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
     let service = service(rollout);
     let release = release(rollout);
     let steer = |verb: &str, purpose| (format!("rollout {verb} {release}"), purpose);
-    let abort = steer("abort", "to go back");
+    let abort = if rollout.targets.iter().all(|target| target.can_roll_back) {
+        steer("abort", "to go back")
+    } else {
+        steer("abort", "to go back, after scaling up")
+    };
 
     match rollout.state() {
         RolloutState::Passed | RolloutState::NotAnalyzed => Vec::new(),
@@ -339,7 +343,7 @@ service: there is no baseline
         let end = "\
 rollback: v41 cannot take all calls: too few instances are ready
   trimtab rollout promote catalog v42  to make the next step anyway
-  trimtab rollout abort catalog v42    to go back
+  trimtab rollout abort catalog v42    to go back, after scaling up
 ";
         assert!(shown.ends_with(end), "{shown}");
     }
