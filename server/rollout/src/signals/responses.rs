@@ -25,7 +25,7 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally, instance_part};
-use crate::step::MINUTE;
+use crate::step::{MINUTE, Phase};
 
 /// The most pairs of a method and a status, and the most traits of each, that are compared.
 const KINDS_MAX: usize = 5 * METHODS_MAX;
@@ -44,6 +44,9 @@ const STORED_EVIDENCE_MIN: f64 = 0.5;
 /// The control has lost a trait if it lacks it so much more often than the canary. The margin is
 /// wide, because a healthy control may lack a usual trait that the canary always sends.
 const LOST_BY_CONTROL: Threshold = Threshold::new(1.5, 0.25);
+
+/// A rarely used method can lack an optional feature in fewer samples than this by accident.
+const MISSING_MIN: f64 = 4.0;
 
 /// A sum that is multiplied by this in each interval remembers about a minute.
 const RECENT: f64 = 1.0 - 1.0 / MINUTE as f64;
@@ -171,7 +174,7 @@ impl Comparison for Responses {
             self.report_loss(Classification::WorseCount, *worse)
         } else if let Some(suspicion) = self.faulty_instance() {
             suspicion
-        } else if let Some(unclear) = find(&|count| count.step.is_clearly_beyond()) {
+        } else if let Some(unclear) = find(&|count| may_be_lost(context, count)) {
             self.report_loss(Classification::Inconclusive, *unclear)
         } else {
             self.report_samples()
@@ -358,6 +361,20 @@ impl Responses {
         // divided by the number of methods and services (a Bonferroni correction).
         self.weight * strongest / (METHODS_MAX * context.rollout.canaries.len()) as f64
     }
+}
+
+/// Whether a step should wait for more samples of a feature.
+fn may_be_lost(context: &Context<'_>, count: &Count) -> bool {
+    // A bake can end with too few samples for significance. It still mustn't pass while most of
+    // them lack the feature.
+    let canary = count.step.canary.without_outlier();
+    let is_mostly_missing = canary.total >= MISSING_MIN
+        && count
+            .step
+            .threshold()
+            .is_some_and(|threshold| canary.mean() > Some(threshold.max(0.5)));
+
+    count.step.is_clearly_beyond() || (context.step.phase == Phase::Bake && is_mostly_missing)
 }
 
 impl Kind {

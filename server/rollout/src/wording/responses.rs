@@ -28,10 +28,10 @@ impl Wording<'_> {
                     method => format!("`{method}` lost {feature}"),
                 };
                 if let Some(lacking) = lacking {
-                    let sent = lacking.map(|rate| 100.0 * (1.0 - rate));
+                    let percent = lacking.map(|rate| 100.0 * rate);
                     message += &format!(
-                        ": {control} sends it in {:.0}% of its responses, and {canary} in {:.0}%",
-                        sent.control, sent.canary
+                        ": it's missing from {:.0}% of {control}'s responses and {:.0}% of {canary}'s",
+                        percent.control, percent.canary
                     );
                 }
 

@@ -41,7 +41,7 @@ pub(crate) fn empty_field(installs: &Installs, directory: &Path) {
     stage.call(&[Kind::Crate], installs);
     let Rollout { state, message, .. } = roll_out(&stage, "1h");
     assert_eq!(state, i32::from(RolloutState::RolledBack), "{message}");
-    let expected = "GetItem` lost the protobuf field number 1: v1 sends it in 100% of its responses, and v2 in 0%";
+    let expected = "GetItem` lost the protobuf field number 1: it's missing from 0% of v1's responses and 100% of v2's";
     assert!(message.contains(expected), "{message}");
 }
 
