@@ -190,7 +190,9 @@ impl Plan {
             return Err(Invalid::new("steps", value, "must be 1 to 20 steps"));
         }
 
-        let rule = if !steps.iter().all(|share| (1..WHOLE).contains(share)) {
+        // A bake after the switch has 100% as its last step.
+        let share_max = if self.is_bake { WHOLE } else { WHOLE - 1 };
+        let rule = if !steps.iter().all(|share| (1..=share_max).contains(share)) {
             "must be above 0% and below 100%: the canary gets all calls after the last step"
         } else if !steps.is_sorted_by(|earlier, later| earlier < later) {
             "must rise"
