@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tonic::{Code, Request};
-use trimtab_client::explain::ConnectionState;
+use trimtab_client::explain::Verdict;
 use trimtab_client::{Balancer, Client, EndpointPicker, Error, Idempotent, PickedEndpoint};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
@@ -112,10 +112,11 @@ async fn only_idempotent_calls_are_retried_after_unavailable() {
         .connect()
         .await
         .unwrap();
-    until("both connections", || {
+    until("both instances to be pickable", || {
         let instances = &balancer.explain().groups[0].instances;
-        let mut states = instances.iter().map(|instance| instance.connection);
-        states.all(|state| state == Some(ConnectionState::Connected))
+        instances
+            .iter()
+            .all(|instance| instance.verdict == Verdict::Takes)
     })
     .await;
     let safe = CatalogClient::new(balancer);
