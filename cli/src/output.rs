@@ -220,8 +220,8 @@ fn to_json<T: Serialize>(value: &T, pretty: bool) -> Result<String, CliError> {
         .map_err(|error| CliError::new(ErrorReason::Failed, format!("cannot write JSON: {error}")))
 }
 
-/// Writes to stdout. A closed pipe becomes [`ErrorReason::BrokenPipe`], so that `trimtab watch ... |
-/// head` ends without an error message.
+/// Writes to stdout. A closed pipe becomes [`ErrorReason::BrokenPipe`], so that
+/// `trimtab watch ... | head` ends without an error message.
 fn to_stdout(text: &str) -> Result<(), CliError> {
     if let Some(queue) = queue::STDOUT.get() {
         queue.push(text.as_bytes());

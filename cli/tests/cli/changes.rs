@@ -297,7 +297,7 @@ fn caller_without_ack_is_named() {
     assert!(stderr.contains("is replaced by"), "{stderr}");
 
     let guarded = registry.run(&["teardown", "catalog", "v42", "--quiet", "0s"]);
-    assert_eq!(guarded.code, Some(1));
+    assert_eq!(guarded.code, Some(3));
     assert!(guarded.stderr.contains("web-12/4711"), "{}", guarded.stderr);
 }
 

@@ -97,7 +97,7 @@ fn rollback_gives_a_newer_release_no_more_calls_without_force() {
 fn rollout_of_an_earlier_release_can_be_taken_back() {
     let catalog = Catalog::start();
     catalog.ship("v2");
-    catalog.expect(0, "rollout start catalog v1");
+    catalog.expect(0, "rollout start catalog v1 --retry");
     catalog.expect(0, "rollout abort catalog");
     assert_eq!(catalog.weights(), json!({"v2": 10_000}));
 }
@@ -143,7 +143,7 @@ fn canary_has_an_alarm_and_can_be_taken_back_after_the_loss_of_all_data() {
 fn order_of_releases_outlasts_the_loss_of_all_data() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "switch catalog v2");
-    catalog.expect(0, "canary catalog v1 --share 90%");
+    catalog.expect(0, "shift catalog v1=90 v2=10");
     catalog.lose_data();
     catalog.expect_error(1, "refused", "rollback catalog v1");
     catalog.expect(0, "rollback catalog v2");
@@ -161,7 +161,7 @@ fn rollout_of_the_stable_release_gives_a_canary_no_more_calls() {
 fn rollback_to_a_group_without_instances_does_not_leave_all_calls_to_a_newer_release() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "canary catalog v2 --share 50%");
-    catalog.expect(0, "canary catalog v3 --share 10%");
+    catalog.expect(0, "shift catalog v1=45 v2=45 v3=10");
     catalog.instances.remove(0).terminate();
     catalog.expect_error(1, "refused", "rollback catalog v2");
 }

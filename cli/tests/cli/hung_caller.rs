@@ -95,7 +95,7 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     );
     let teardown = ["teardown", "catalog", "v41", "--quiet", "0s"];
     let refused = registry.run(&[&teardown[..], &["--output=json"]].concat());
-    refused.assert_error(1, "refused");
+    refused.assert_error(3, "not_ready");
 
     // This kills the caller and drops the xDS client. Both connections close.
     drop((hung, hung_xds));

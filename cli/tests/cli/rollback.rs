@@ -112,7 +112,7 @@ fn rollback_keeps_the_canary_of_another_release() {
     let (registry, _old, _new) = registry();
     let _other = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
     registry.json(&["canary", "catalog", "v2", "--share", "10"]);
-    registry.json(&["canary", "catalog", "v3", "--share", "10"]);
+    registry.json(&["shift", "catalog", "v1=81", "v2=9", "v3=10"]);
     registry.json(&["rollback", "catalog", "v2"]);
     assert_eq!(weights(&registry), json!({"v1": 9_000, "v3": 1_000}));
 }

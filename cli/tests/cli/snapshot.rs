@@ -199,7 +199,7 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
 
     registry.until(&["status", "cart"], Value::is_object);
     let early = registry.run(&["reroute", "--dry-run"]);
-    assert_eq!(early.code, Some(1), "{}", early.stderr);
+    assert_eq!(early.code, Some(3), "{}", early.stderr);
     let told = "instances are still registering";
     assert!(early.stderr.contains(told), "{}", early.stderr);
 

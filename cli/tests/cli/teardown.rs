@@ -21,7 +21,7 @@ fn teardown_with_wait_waits_for_the_quiet_time() {
 
     let teardown = |flags: &[&str]| registry.run(&[&["teardown", "catalog", "v1"], flags].concat());
     let refused = teardown(&["--quiet=10m", "--wait", "--timeout=4s"]);
-    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
+    assert_eq!(refused.code, Some(3), "{}", refused.stderr);
     assert!(refused.stderr.contains("was called"), "{}", refused.stderr);
     let done = teardown(&["--quiet=6s", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);

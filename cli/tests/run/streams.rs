@@ -89,7 +89,7 @@ impl Scene {
 async fn teardown_gives_open_stream_time_to_end() {
     let mut scene = Scene::open().await;
     let (code, told) = scene.tear_down(&["--quiet", "0s"]).await;
-    assert_eq!(code, Some(1), "{told}");
+    assert_eq!(code, Some(3), "{told}");
     let reason = "1 call in flight from 1 caller: \"chat\" (1)";
     assert!(told.contains(reason), "{told}");
     assert!(told.contains("--end-streams-after"), "{told}");

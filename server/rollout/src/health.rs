@@ -361,7 +361,7 @@ impl Health {
         self.lasts_a_minute(side, is_beyond).then_some(side)
     }
 
-    /// Whether only the control was recently beyond the baseline's thresholds, significantly or not.
+    /// Whether only the control was recently beyond the thresholds, significantly or not.
     pub(crate) fn is_canary_unaffected(&self) -> bool {
         let is_beyond = |side: Side| {
             [MINUTE, SETTLING].into_iter().any(|count| {

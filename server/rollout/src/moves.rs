@@ -32,7 +32,7 @@ pub(crate) struct Findings {
     pub(crate) worse_control: Option<Reason>,
     /// The release that is beyond the thresholds of the baseline while the other one is not.
     pub(crate) only_side_beyond: Option<Side>,
-    /// Whether the control is beyond the baseline's thresholds, and nothing shows that the canary is.
+    /// Whether the control is beyond the thresholds, and nothing shows that the canary is.
     pub(crate) is_canary_unaffected: bool,
 }
 

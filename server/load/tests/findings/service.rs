@@ -11,12 +11,12 @@ use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::command::{
-    Change, Command, NewCanary, Register, ServiceShift, Shift, StartRollout, Target,
+    Change, Command, NewCanary, Register, ServiceShift, Shift, StartRollout, SteerRollout, Target,
 };
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::revision::Position;
-use trimtab_registry::rollout::Plan;
+use trimtab_registry::rollout::{Action, Plan};
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 
@@ -133,7 +133,7 @@ impl Service {
         }));
     }
 
-    /// Starts a bake of v2 that has no judge, so it never gets a verdict.
+    /// Starts a bake of v2 and promotes it, since nothing here analyzes it.
     pub(crate) fn bake_with_threshold(&mut self, threshold: &str) {
         let canary = NewCanary {
             service: self.name.clone(),
@@ -148,6 +148,15 @@ impl Service {
             canaries: vec![canary],
             plan,
             replace: false,
+            change: Change::default(),
+        }));
+        self.apply(&Command::SteerRollout(SteerRollout {
+            service: self.name.clone(),
+            action: Action::Promote,
+            expected_id: None,
+            group: None,
+            checked_step: None,
+            check_output: None,
             change: Change::default(),
         }));
     }

@@ -77,7 +77,7 @@ impl Registry {
                 return Err(DeployRefusal::BakeNotPassed {
                     service: service.name().clone(),
                     group: group.clone(),
-                    state: bake.state,
+                    state: bake.state.to_string(),
                 });
             }
         }

@@ -70,7 +70,7 @@ impl Registry {
             let refusal = DeployRefusal::Baking {
                 service: name.clone(),
                 canary: canary.group.clone(),
-                state: rollout.state,
+                state: rollout.state.to_string(),
             };
             return Err(refusal.into());
         }

@@ -43,7 +43,7 @@ pub struct Service {
     /// The rollbacks of groups that were removed since, by group. A restarted instance can create
     /// the group again.
     pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
-    /// The last [`GROUPS_MAX`] names that were torn down and have had no weight since, oldest first.
+    /// The last [`GROUPS_MAX`] torn-down names that have had no weight since, oldest first.
     pub(crate) torn_down: VecDeque<GroupName>,
     pub(crate) instances: Instances,
     /// The changes of the route that are kept, oldest first.

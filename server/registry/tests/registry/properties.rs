@@ -3,7 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-use trimtab_registry::command::{Change, Command};
+use trimtab_registry::command::{Change, Command, Target};
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{BasisPoints, WHOLE};
@@ -183,7 +183,11 @@ proptest! {
         let mut world = World::with(&GROUPS.map(|name| (name, 1)));
         let route = |world: &World| world.registry.view(&service("s")).unwrap().route;
         let mut earlier = vec![route(&world)];
-        for (target, policy) in moves {
+        for (mut target, policy) in moves {
+            // A replaced canary is rolled back, so its weight is deliberately not restored.
+            if let Target::Canary { replace, .. } = &mut target {
+                *replace = false;
+            }
             let mut asked = to("s", target);
             asked.policy = policy;
             // The registry refuses a canary if no other group has weight.

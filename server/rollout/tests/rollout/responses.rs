@@ -509,3 +509,63 @@ fn at_most_10_of_1000_identical_releases_with_optional_traits_are_stopped() {
         check_identical(calls_per_second, 1_000);
     }
 }
+
+#[test]
+fn short_bake_does_not_pass_while_most_samples_lack_a_field() {
+    let log = Log::new(&["s"], 1);
+    let serve = |log: &Log| {
+        let mut load = ServiceLoad::default();
+        for instance in [log.group("v1")[0], log.group("v2")[0]] {
+            let sums = Sums {
+                calls: 30,
+                micros: 600_000,
+                body_micros: 0,
+                bytes: 9_000,
+            };
+            count(
+                &mut load,
+                instance,
+                "GET /a",
+                Row {
+                    sums,
+                    ..Row::default()
+                },
+            );
+        }
+        load
+    };
+    let plan = Plan {
+        steps: vec![5_000],
+        bake_seconds: 30,
+        ..Plan::default()
+    };
+    let mut run = Run::start(log, plan, 0, |log, _| serve(log));
+
+    // The control's early empty lists lack the field too, so the difference isn't significant.
+    let mut load = serve(&run.log);
+    for (group, is_missing, samples) in [
+        ("v1", true, 1),
+        ("v1", false, 5),
+        ("v2", true, 4),
+        ("v2", false, 1),
+    ] {
+        let sampled = Sampled {
+            method: "GET /a".to_owned(),
+            status: Status::OK,
+            set: None,
+            instance: None,
+            has_fields: true,
+            is_compressed: false,
+            lost: Vec::from_iter(is_missing.then(|| "field price".to_owned())),
+        };
+        load.samples
+            .entry(group.parse().ok())
+            .or_default()
+            .add(sampled, samples);
+    }
+    run.add(load);
+
+    let end = run.finish(0.0, |run, _| serve(&run.log));
+    assert_eq!(end.state, State::Held, "{end:?}");
+    assert!(end.message.contains("`price`"), "{end:?}");
+}

@@ -5,7 +5,6 @@ use thiserror::Error;
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::{NextStep, Verb};
 use crate::model::rejection::percent;
-use crate::model::rollout::State;
 
 /// Why a step of a deploy is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -58,7 +57,7 @@ pub enum DeployRefusal {
         /// The release.
         group: GroupName,
         /// The state of the bake.
-        state: State,
+        state: String,
     },
     /// A teardown names a release that a running bake needs.
     #[error(
@@ -71,7 +70,7 @@ pub enum DeployRefusal {
         /// The release being baked.
         canary: GroupName,
         /// The state of the bake.
-        state: State,
+        state: String,
     },
     /// A release's predecessors can't be torn down until it has all traffic.
     #[error(
