@@ -36,6 +36,8 @@ pub enum Finding {
         expected: f64,
     },
     NotSignificant,
+    /// The canary is significantly worse than its control, and may be beyond the threshold.
+    NotProvenWithinThreshold,
     FromInstanceMetrics,
     Ignored,
     /// How to allow an intended change. `detail` is a method or a response feature.

@@ -88,6 +88,10 @@ impl<'a> Wording<'a> {
                 counted(served.round(), "call"),
             ),
             Finding::NotSignificant => "more calls must show whether that is chance".into(),
+            Finding::NotProvenWithinThreshold => {
+                "the increase is significant, so it must be clearly within the threshold to pass"
+                    .into()
+            }
             Finding::FromInstanceMetrics => "this is from the metrics of the instances".into(),
             Finding::Ignored => "the plan ignores it".into(),
             Finding::CanIgnore { signal, detail } => {

@@ -124,6 +124,15 @@ impl Totals {
             && rest.to_rate().chance_above(control.to_rate()) < CHANCE
     }
 
+    /// Whether the canary is significantly worse than its control, and its rate's upper confidence
+    /// bound is beyond the threshold.
+    pub(super) fn may_be_beyond(&self) -> bool {
+        let canary = self.canary.without_outlier();
+        self.threshold()
+            .is_some_and(|highest| canary.upper_bound() > highest)
+            && canary.to_rate().chance_above(self.control.to_rate()) < CHANCE
+    }
+
     pub(super) fn metric(&self, name: &str) -> Metric {
         let rates = Sides::new(self.canary.all.mean(), self.control.mean());
         metric(name, MetricUnit::Ratio, rates, self.threshold())

@@ -26,6 +26,8 @@ struct Request {
     number: u64,
     is_canary: bool,
     instance: usize,
+    /// Uniformly distributed in `0.0..1.0`.
+    draw: f64,
     status: u16,
     ms: f64,
 }
@@ -62,6 +64,7 @@ impl Traffic {
                 number: *sent,
                 is_canary,
                 instance: self.random.random_range(0..2),
+                draw: self.random.random(),
                 status: 200,
                 ms: 100.0 * (0.5 * normal(&mut self.random)).exp(),
             };
@@ -171,6 +174,38 @@ fn redirects_do_not_hide_a_canary_that_returns_404s() {
             Errors::Elevated { .. } | Errors::Overall { .. }
         ));
         assert!(is_expected(run.judge.reason()), "{:?}", run.end());
+    }
+}
+
+#[test]
+fn canary_just_beyond_its_threshold_rarely_passes_on_a_random_dip() {
+    let ships = |seed: &u64| {
+        // The threshold is 15%.
+        let traffic = Traffic::new(20, *seed, |request| {
+            request.status = match request.draw {
+                ..0.1 => 302,
+                ..0.157 if request.is_canary => 404,
+                _ => 200,
+            };
+        });
+        traffic.roll_out().end().state == State::Done
+    };
+
+    // In about 2% of runs, the sample happens to be clearly within the threshold.
+    let shipped = (0..30).filter(ships).count();
+    assert!(shipped <= 3, "{shipped} of 30 shipped");
+}
+
+#[test]
+fn canary_that_is_worse_but_well_within_its_threshold_ships() {
+    for seed in 0..SEEDS {
+        let traffic = Traffic::new(100, seed, |request| {
+            let redirects = if request.is_canary { 0.125 } else { 0.1 };
+            if request.draw < redirects {
+                request.status = 302;
+            }
+        });
+        assert_eq!(traffic.roll_out().end().state, State::Done);
     }
 }
 

@@ -29,6 +29,9 @@ pub(super) struct Bake {
 /// Keeps a bake waiting while the canary's overall rate is beyond its threshold, or most of its
 /// requests fail. Unlike a rollback, waiting doesn't require statistical significance.
 ///
+/// A canary that's significantly worse than its control has to prove that it's within the
+/// threshold. Otherwise one that's just beyond it would pass as soon as noise carried it below.
+///
 /// Differences below [`MARGIN_MIN`] are tolerated. Waiting for those too held 4% of identical
 /// releases at 10 requests per second.
 pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
@@ -36,17 +39,25 @@ pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
     let control = step.control;
 
     let rate = canary.mean()?;
-    let is_beyond =
-        Some(rate) > step.threshold() && rate > control.mean().unwrap_or(0.0) + MARGIN_MIN;
-    (is_beyond || fault == Fault::Failure && rate >= 0.5).then(|| {
-        let counts = Sides::new(canary, control);
-        let mut assessment = Assessment::new(
-            Classification::Inconclusive,
-            Errors::Elevated { fault, counts },
-        );
-        assessment.add(Finding::NotSignificant);
-        assessment
-    })
+    let is_elevated = rate > control.mean().unwrap_or(0.0) + MARGIN_MIN;
+    let is_beyond = is_elevated && Some(rate) > step.threshold();
+    let mostly_fails = fault == Fault::Failure && rate >= 0.5;
+
+    let doubt = if is_elevated && step.may_be_beyond() {
+        Finding::NotProvenWithinThreshold
+    } else if is_beyond || mostly_fails {
+        Finding::NotSignificant
+    } else {
+        return None;
+    };
+
+    let counts = Sides::new(canary, control);
+    let mut assessment = Assessment::new(
+        Classification::Inconclusive,
+        Errors::Elevated { fault, counts },
+    );
+    assessment.add(doubt);
+    Some(assessment)
 }
 
 impl Bake {
