@@ -15,11 +15,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 use trimtab_client_core::explain::Explanation;
-use trimtab_client_core::watch::subscriptions::ViewState;
+use trimtab_client_core::watch::subscriptions::{Source, ViewState};
 
 use crate::call::{CallOptions, RetryPolicy, call};
 use crate::client_inner::ClientInner;
-use crate::endpoint::subchannel::Protocol;
+use crate::endpoint::context::Protocol;
 use crate::endpoint_picker::EndpointPicker;
 use crate::error::Error;
 use crate::service::ServiceChannel;
@@ -56,6 +56,8 @@ pub enum ViewSource {
     /// The cache of an earlier process. The registry has not answered since this process started.
     /// See [`ClientBuilder::cache_dir`](crate::ClientBuilder::cache_dir).
     Disk,
+    /// [`ClientBuilder::static_addresses`](crate::ClientBuilder::static_addresses).
+    Static,
 }
 
 /// Settings of a [`Balancer`]. Created by [`Client::service`](crate::Client::service).
@@ -68,6 +70,7 @@ pub struct BalancerBuilder {
     proof: Option<Proof>,
     pub(crate) options: CallOptions,
     has_retry_policy: bool,
+    pub(crate) has_trust_setting: bool,
 }
 
 // === impl Balancer ===
@@ -85,7 +88,10 @@ impl Balancer {
 
     /// The origin of the route in use; `None` before the first route is known.
     pub fn source(&self) -> Option<ViewSource> {
-        if self.channel.uses_cached_view() {
+        let source = self.channel.subscription().view_state().borrow().source();
+        if source == Source::Static {
+            Some(ViewSource::Static)
+        } else if self.channel.uses_cached_view() {
             Some(ViewSource::Disk)
         } else {
             (self.revision() > 0).then_some(ViewSource::Registry)
@@ -137,6 +143,7 @@ impl BalancerBuilder {
             proof: None,
             options: CallOptions::default(),
             has_retry_policy: false,
+            has_trust_setting: false,
         }
     }
 
@@ -179,6 +186,18 @@ impl BalancerBuilder {
     /// `grpc-timeout`.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
+        self
+    }
+
+    /// Whether requests may be forwarded from end users, who mustn't be able to make an instance
+    /// look unhealthy. If so, a request's `grpc-timeout` header is dropped, and a gRPC request that
+    /// times out waiting for its own request stream doesn't count as an error.
+    ///
+    /// The default is `false` for a [`Balancer`], because tonic's `Request::set_timeout` uses that
+    /// header, and `true` for an [HTTP client](crate::http_client).
+    pub fn untrusted_requests(mut self, untrusted: bool) -> Self {
+        self.options.is_untrusted = untrusted;
+        self.has_trust_setting = true;
         self
     }
 
@@ -278,6 +297,7 @@ impl BalancerBuilder {
         let unsupported = [
             ("idempotent", self.options.idempotent),
             ("retry", self.has_retry_policy),
+            ("untrusted_requests", self.has_trust_setting),
             ("hedge_after", self.options.hedge_after.is_some()),
             ("keepalive_time", self.keepalive.is_some()),
             ("identity or tls_ca", self.proof.is_some()),

@@ -18,7 +18,7 @@ use trimtab_client_core::sticky::Affinity;
 use crate::call::attempt::{Attempts, Event};
 use crate::call::classify::{correct_late_status, is_grpc};
 pub use crate::call::deadline::Deadline;
-use crate::call::deadline::Limit;
+use crate::call::deadline::{GRPC_TIMEOUT, Limit};
 use crate::call::request_body::RequestBody;
 use crate::call::response_body::ResponseBody;
 pub use crate::call::retry::RetryPolicy;
@@ -79,6 +79,8 @@ pub(crate) struct CallOptions {
     /// Whether a call waits for a connected endpoint instead of failing fast, as in gRPC.
     pub(crate) wait_for_ready: bool,
     pub(crate) idempotent: bool,
+    /// See [`BalancerBuilder::untrusted_requests`](crate::BalancerBuilder::untrusted_requests).
+    pub(crate) is_untrusted: bool,
     /// The time limit of each call.
     pub(crate) timeout: Option<Duration>,
     pub(crate) retry: Arc<RetryPolicy>,
@@ -134,6 +136,13 @@ pub(crate) fn call(
     Propagated::add_current_to(&mut head.headers);
     head.headers.entry(USER_AGENT).or_insert(AGENT);
     options.idempotent |= head.extensions.get::<Idempotent>().is_some();
+    if options.is_untrusted {
+        head.headers.remove(GRPC_TIMEOUT);
+    }
+
+    // A gRPC stream that's waiting for a response looks just like a stalled upload.
+    let is_grpc = is_grpc(&head.headers);
+    let tracks_stalls = options.is_untrusted || !is_grpc;
 
     let deadline = head.extensions.get::<Deadline>();
     let span = tracing::debug_span!(
@@ -144,12 +153,12 @@ pub(crate) fn call(
     // The call is boxed, because moving it would cost as much as the pick.
     let call = Box::new(Call {
         limit: Limit::earliest(&head.headers, deadline, options.timeout),
-        is_grpc: is_grpc(&head.headers),
+        is_grpc,
         affinity: Affinity::of(&head),
         channel,
         options,
         head,
-        body: RequestBody::new(body),
+        body: RequestBody::new(body, tracks_stalls),
         attempts: Attempts::default(),
         tried: Vec::new(),
         started: 0,
@@ -167,6 +176,8 @@ pub(crate) fn call(
 
 impl Call {
     async fn run(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
+        self.channel.check_running()?;
+
         // A call without any time left is not sent. Otherwise its timeout would count as a failure
         // of an instance that had no chance to answer.
         if self.limit.is_some_and(|limit| limit.after.is_zero()) {
@@ -277,11 +288,14 @@ impl Call {
 
     /// Whether the request may be sent once more.
     ///
-    /// A server can close an idle HTTP/1.1 connection just when a request is sent on it. So a safe
-    /// method such as GET is sent again if it got no response (RFC 9110, section 9.2.2).
+    /// A safe method such as GET may be retried if it got no response (RFC 9110, section 9.2.2).
+    /// Its limit is lower, because the request itself may be what crashed the instance.
     fn may_retry(&self) -> bool {
-        (self.options.idempotent || self.head.method.is_safe())
-            && self.started < self.options.retry.max_attempts
+        let policy = &self.options.retry;
+        let is_safe = self.head.method.is_safe() && self.started <= policy.safe_method_retries;
+
+        (self.options.idempotent || is_safe)
+            && self.started < policy.max_attempts
             && self.body.is_available()
     }
 

@@ -1,5 +1,6 @@
 //! The client of a process: calls services and registers instances.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -16,6 +17,7 @@ use crate::instance::InstanceBuilder;
 use crate::own_release::OwnRelease;
 use crate::registration::RegistrationBuilder;
 use crate::registry::replicas::{DEFAULT_ENDPOINT, Replicas};
+use crate::static_addresses::StaticAddresses;
 use crate::tls;
 
 /// The maximum length of a program name. Longer names are not used, because the registry limits the
@@ -27,8 +29,11 @@ const PROGRAM_NAME_BYTES_MAX: usize = 64;
 /// All balancers share one watch stream, and all registrations share one keepalive stream. The
 /// streams end when the client, its balancers and its registrations are dropped.
 ///
-/// The last calls are reported to the registry then, or when the runtime shuts down. That can delay
-/// the end of the process by a second. [`std::process::exit`] skips this report.
+/// Connections and background tasks run on the Tokio runtime in which the client was built, so that
+/// runtime has to keep running. Requests can come from any runtime.
+///
+/// The last calls are reported to the registry on drop, or when the runtime shuts down. That can
+/// delay exit by a second. [`std::process::exit`] skips this report.
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
@@ -45,6 +50,7 @@ pub struct ClientBuilder {
     caller_id: Option<String>,
     cache_dir: Option<PathBuf>,
     tls_dir: Option<PathBuf>,
+    static_addresses: BTreeMap<String, String>,
     instance_metrics: bool,
     skips_bodies: bool,
 }
@@ -221,6 +227,21 @@ impl ClientBuilder {
         self
     }
 
+    /// Pins a service to comma-separated addresses, for local development or a mock server. Its
+    /// requests bypass the registry, traffic shifting and canary analysis, so this logs a warning.
+    ///
+    /// `TRIMTAB_STATIC_ADDRESSES` does the same for services that aren't pinned here, as in
+    /// `prices=127.0.0.1:8081;inventory=127.0.0.1:8082,127.0.0.1:8083`.
+    ///
+    /// If the client has a certificate, `HOST:PORT` uses TLS, and the server must authenticate as
+    /// that service. Write `http://HOST:PORT` for plaintext. [`BalancerBuilder::identity`] and
+    /// [`BalancerBuilder::tls_ca`] require TLS either way.
+    pub fn static_addresses(mut self, service: &str, addresses: &str) -> Self {
+        let service = service.to_ascii_lowercase();
+        self.static_addresses.insert(service, addresses.to_owned());
+        self
+    }
+
     /// Creates the client. See [`Client::new`].
     ///
     /// # Errors
@@ -249,6 +270,7 @@ impl ClientBuilder {
 
         let tls_dir = setting(self.tls_dir, environment::TLS)?;
         let credentials = tls_dir.as_deref().map(tls::load).transpose()?;
+        let static_addresses = StaticAddresses::new(self.static_addresses, credentials.as_ref())?;
 
         // Clients with the same list start at different replicas.
         let endpoints = setting(self.endpoints, environment::ENDPOINTS)?;
@@ -256,7 +278,14 @@ impl ClientBuilder {
             .starting_at(rand::random_range(0..usize::MAX))
             .with_credentials(credentials.as_ref());
 
-        let inner = ClientInner::start(replicas, caller, own_release, credentials, self.cache_dir);
+        let inner = ClientInner::start(
+            replicas,
+            caller,
+            own_release,
+            credentials,
+            static_addresses,
+            self.cache_dir,
+        );
         Ok(Client {
             inner: Arc::new(inner),
         })

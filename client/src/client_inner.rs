@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trimtab_client_core::caller_info::CallerInfo;
 
-use crate::endpoint::subchannel::Protocol;
+use crate::endpoint::context::{ConnectionContext, Protocol};
 use crate::error::Error;
 use crate::own_release::OwnRelease;
 use crate::registration::keepalive;
@@ -17,9 +18,10 @@ use crate::registration::leases::Leases;
 use crate::registry::cache::{self, Cache};
 use crate::registry::last_report::LastReports;
 use crate::registry::replicas::Replicas;
-use crate::registry::subscriptions::SharedSubscriptions;
+use crate::registry::subscriptions::{SharedSubscriptions, Subscription};
 use crate::registry::watch_task;
 use crate::service::ServiceChannel;
+use crate::static_addresses::StaticAddresses;
 use crate::tls::{Credentials, InstanceTls, Proof};
 
 /// The streams to the registry and the channels to services. The streams end when this value and
@@ -31,6 +33,8 @@ pub(crate) struct ClientInner {
     credentials: Option<Credentials>,
     own_release: OwnRelease,
     subscriptions: Arc<SharedSubscriptions>,
+    static_addresses: StaticAddresses,
+    runtime: Handle,
     leases: Arc<Leases>,
     /// Balancers of the same service with the same connection settings share a channel.
     channels: Mutex<Channels>,
@@ -61,6 +65,7 @@ impl ClientInner {
         caller: Arc<CallerInfo>,
         own_release: OwnRelease,
         credentials: Option<Credentials>,
+        static_addresses: StaticAddresses,
         cache_dir: Option<PathBuf>,
     ) -> Self {
         let stop = CancellationToken::new();
@@ -97,12 +102,18 @@ impl ClientInner {
             credentials,
             own_release,
             subscriptions,
+            static_addresses,
+            runtime: Handle::current(),
             leases,
             channels: Mutex::default(),
             cache,
             stop: stop.clone(),
             streams: Arc::new(stop.drop_guard()),
         }
+    }
+
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.runtime
     }
 
     pub(crate) fn replicas(&self) -> &Replicas {
@@ -150,9 +161,25 @@ impl ClientInner {
         channels.retain(|_, channel| channel.strong_count() > 0);
 
         let tls = InstanceTls::new(self.credentials.clone(), proof)?;
+        let subscription = match self.static_addresses.subscribe(&service)? {
+            Some(pinned) => pinned,
+            None => self.watch(service)?,
+        };
+
+        let channel = Arc::new(ServiceChannel::start(
+            subscription,
+            ConnectionContext::new(protocol, tls, self.runtime.clone()),
+            Arc::clone(&self.caller),
+            Arc::clone(&self.streams),
+        ));
+        channels.insert(key, Arc::downgrade(&channel));
+        Ok(channel)
+    }
+
+    fn watch(&self, service: Arc<str>) -> Result<Subscription, Error> {
         let subscription = self.subscriptions.subscribe(&service)?;
         if let Some(cache) = &self.cache {
-            tokio::spawn(cache::run(
+            self.runtime.spawn(cache::run(
                 Arc::clone(cache),
                 Arc::clone(&self.subscriptions),
                 service,
@@ -160,16 +187,7 @@ impl ClientInner {
                 self.stop.clone(),
             ));
         }
-
-        let channel = Arc::new(ServiceChannel::start(
-            subscription,
-            protocol,
-            tls,
-            Arc::clone(&self.caller),
-            Arc::clone(&self.streams),
-        ));
-        channels.insert(key, Arc::downgrade(&channel));
-        Ok(channel)
+        Ok(subscription)
     }
 
     /// Uses the cached view of a service at once if the registry has sent nothing yet.

@@ -1,10 +1,14 @@
 //! Calls and connections to one instance.
 
 pub(crate) mod connection_set;
+mod connector;
+pub(crate) mod context;
+mod error;
 pub(crate) mod failure;
 pub(crate) mod http1;
 pub(crate) mod http2;
 pub(crate) mod open_connections;
+mod resolver;
 pub(crate) mod subchannel;
 mod yielding_stream;
 
@@ -15,12 +19,12 @@ use http::{Request, request, response};
 use tonic::body::Body;
 pub(crate) use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::pick_endpoint::PickContext;
-use trimtab_client_core::load_report::OpenCall;
+use trimtab_client_core::load_report::{OpenCall, Upload};
 pub(crate) use trimtab_client_core::outcome::Outcome;
 
 use crate::endpoint::connection_set::StreamPermit;
 use crate::endpoint::failure::PendingResponse;
-use crate::endpoint::subchannel::{ConnectionContext, Subchannel};
+use crate::endpoint::subchannel::Subchannel;
 
 /// An instance with its connections.
 pub(crate) type Endpoint = trimtab_client_core::balance::endpoint::Endpoint<Subchannel>;
@@ -59,18 +63,18 @@ impl InFlight {
 
     /// Sends the request of the call: on its HTTP/2 stream if it has one, and otherwise by
     /// HTTP/1.1.
-    pub(crate) fn send(
-        &mut self,
-        request: Request<Body>,
-        context: &Arc<ConnectionContext>,
-    ) -> PendingResponse {
+    pub(crate) fn send(&mut self, request: Request<Body>) -> PendingResponse {
         match &mut self.stream {
             Some(stream) => stream.send(request),
             None => {
                 let subchannel = Arc::clone(&self.endpoint.connection);
-                Box::pin(subchannel.send_http1(request, Arc::clone(context)))
+                Box::pin(subchannel.send_http1(request))
             }
         }
+    }
+
+    pub(crate) fn track_upload(&mut self, upload: Arc<Upload>) {
+        self.endpoint.track_upload(&mut self.call, upload);
     }
 
     pub(crate) fn endpoint(&self) -> &Arc<Endpoint> {

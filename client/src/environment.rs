@@ -12,6 +12,7 @@ pub(crate) const HOST: &str = "TRIMTAB_HOST";
 pub(crate) const ZONE: &str = "TRIMTAB_ZONE";
 pub(crate) const REGISTER: &str = "TRIMTAB_REGISTER";
 pub(crate) const SERVES_TLS: &str = "TRIMTAB_SERVES_TLS";
+pub(crate) const STATIC_ADDRESSES: &str = "TRIMTAB_STATIC_ADDRESSES";
 
 /// Returns the value that the program has set in its code, or else that of the variable.
 pub(crate) fn setting<T>(in_code: Option<T>, name: &str) -> Result<Option<T>, Error>

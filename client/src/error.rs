@@ -76,13 +76,15 @@ pub enum Error {
     #[error(
         "no instance of {service}{} {}",
         for_rule(rule),
-        why_none(*known, *without_free_stream, last_error)
+        why_none(*known, *not_ready, *without_free_stream, last_error)
     )]
     NoInstance {
         /// The service called.
         service: String,
         /// The number of instances that this process connects to.
         known: usize,
+        /// How many of them are registered as not ready.
+        not_ready: usize,
         /// The number of connected endpoints without a free HTTP/2 stream.
         without_free_stream: usize,
         /// The last connection error.
@@ -121,6 +123,11 @@ pub enum Error {
     #[error(transparent)]
     Reqwest(#[from] reqwest::Error),
 
+    /// Another middleware in a `reqwest-middleware` stack returned an error.
+    #[cfg(feature = "reqwest")]
+    #[error(transparent)]
+    Middleware(BoxError),
+
     /// The registry sent an invalid message.
     #[error("the registry sent a malformed {0}")]
     Malformed(String),
@@ -128,6 +135,12 @@ pub enum Error {
     /// The client was dropped during the request.
     #[error("the client was closed")]
     Closed,
+
+    /// The Tokio runtime in which the client was built has shut down.
+    #[error(
+        "the client's Tokio runtime has shut down; build the client in a runtime that outlives it"
+    )]
+    RuntimeShutDown,
 
     /// Another status that the registry returned.
     #[error("{} ({:?})", .0.message(), .0.code())]
@@ -141,11 +154,20 @@ fn for_rule(rule: &Option<String>) -> String {
     }
 }
 
-fn why_none(known: usize, without_free_stream: usize, last_error: &Option<String>) -> String {
+fn why_none(
+    known: usize,
+    not_ready: usize,
+    without_free_stream: usize,
+    last_error: &Option<String>,
+) -> String {
     if without_free_stream > 0 {
         return format!(
             "has a free stream: {known} known, {without_free_stream} connected with all streams in use"
         );
+    }
+
+    if known > 0 && not_ready == known {
+        return format!("is ready: {known} known; `trimtab status` shows the reasons");
     }
 
     let last_error = match last_error {
@@ -257,6 +279,19 @@ impl From<trimtab_client_core::error::Error> for Error {
     }
 }
 
+/// Recovers this crate's error from a middleware stack.
+#[cfg(feature = "reqwest")]
+impl From<reqwest_middleware::Error> for Error {
+    fn from(error: reqwest_middleware::Error) -> Self {
+        match error {
+            reqwest_middleware::Error::Reqwest(error) => Self::Reqwest(error),
+            reqwest_middleware::Error::Middleware(error) => error
+                .downcast()
+                .unwrap_or_else(|other| Self::Middleware(other.into())),
+        }
+    }
+}
+
 /// Clients that tonic generated return a [`Status`]. The error is its source.
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
@@ -276,12 +311,12 @@ impl From<Error> for Status {
             #[cfg(feature = "reqwest")]
             Error::Reqwest(error) if error.is_timeout() => Code::DeadlineExceeded,
             #[cfg(feature = "reqwest")]
-            Error::Reqwest(_) => Code::Internal,
-            Error::Closed => Code::Cancelled,
+            Error::Reqwest(_) | Error::Middleware(_) => Code::Internal,
+            Error::Closed | Error::RuntimeShutDown => Code::Cancelled,
             Error::Other(status) => status.code(),
         };
 
-        let mut status = Status::new(code, error.to_string());
+        let mut status = Status::new(code, with_causes(&error));
         status.set_source(std::sync::Arc::new(error));
         status
     }

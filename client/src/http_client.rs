@@ -5,7 +5,8 @@
 //! instance that serves TLS. The URL begins with `http://` also then.
 //!
 //! [`HttpBuilder::build_service`] returns a tower service for the types of hyper. With the feature
-//! `reqwest`, `build_reqwest` returns a client with the methods of reqwest.
+//! `reqwest`, `build_reqwest` returns a ready-made client, and `build_middleware` a middleware for
+//! your own `reqwest-middleware` stack.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -24,7 +25,7 @@
 //! | what happened | which requests go to another instance |
 //! |---|---|
 //! | no connection could be made | all |
-//! | the connection broke before the response | GET, HEAD, OPTIONS, TRACE, and idempotent ones |
+//! | the connection broke before the response | idempotent ones; safe methods such as GET once |
 //! | the status is 500, 502, 503 or 504 | idempotent ones |
 //!
 //! Mark one request with [`Idempotent`](crate::Idempotent), or all requests of a service with
@@ -39,8 +40,8 @@
 //! teardown waits for it. A time limit applies only until the upgrade.
 //!
 //! ```no_run
-//! # use trimtab_client::{Error, http_client::HttpClient};
-//! # async fn open(http: HttpClient, key: String) -> Result<(), Error> {
+//! # use trimtab_client::{Error, http_client::ClientWithMiddleware};
+//! # async fn open(http: ClientWithMiddleware, key: String) -> Result<(), Error> {
 //! let request = http
 //!     .get("http://chat.trimtab/ws")
 //!     .header("connection", "upgrade")
@@ -55,11 +56,16 @@
 
 mod builder;
 #[cfg(feature = "reqwest")]
-mod reqwest_client;
+mod middleware;
+#[cfg(feature = "reqwest")]
+mod redirect;
 mod service;
+
+#[cfg(feature = "reqwest")]
+pub use reqwest_middleware::ClientWithMiddleware;
 
 pub use self::builder::HttpBuilder;
 #[cfg(feature = "reqwest")]
-pub use self::reqwest_client::{HttpClient, RequestBuilder};
+pub use self::middleware::HttpMiddleware;
 pub use self::service::HttpService;
 pub use crate::call::response_body::ResponseBody;

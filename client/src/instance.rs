@@ -3,6 +3,8 @@
 mod address;
 mod builder;
 mod lifecycle;
+mod readiness;
 
 pub use self::builder::InstanceBuilder;
 pub use self::lifecycle::{Instance, Shutdown};
+pub use self::readiness::ReadinessHandle;

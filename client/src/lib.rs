@@ -11,7 +11,7 @@
 //! |---|---|
 //! | none | serving and calling with tonic 0.14, and a tower service for HTTP calls |
 //! | `axum` | serving with axum 0.8 |
-//! | `reqwest` | HTTP calls with the methods and responses of reqwest 0.13 |
+//! | `reqwest` | HTTP requests with reqwest 0.13 and reqwest-middleware 0.5 |
 //! | `tls-aws-lc`, `tls-ring` | TLS. Choose the provider of rustls that your program already has |
 //!
 //! # Serve and call
@@ -57,6 +57,8 @@
 //! A client watches the services that it calls. While the registry is unavailable, calls continue
 //! with the last view. A process that starts in that time serves, but can call only with
 //! the views in [`ClientBuilder::cache_dir`].
+//!
+//! To run without a registry, see [`ClientBuilder::static_addresses`].
 //!
 //! # Load balancing
 //!
@@ -144,6 +146,7 @@ mod pace;
 mod registration;
 mod service;
 mod shutdown;
+mod static_addresses;
 mod tls;
 
 #[doc(inline)]
@@ -154,7 +157,7 @@ pub use call::{Deadline, Idempotent, PickInfo, RetryPolicy};
 pub use client::{Client, ClientBuilder};
 pub use endpoint_picker::{EndpointPicker, PickedEndpoint};
 pub use error::{AttemptError, AttemptErrors, Error, ErrorDetails, Reason, Refusal};
-pub use instance::{Instance, InstanceBuilder, Shutdown};
+pub use instance::{Instance, InstanceBuilder, ReadinessHandle, Shutdown};
 pub use registration::{
     DRAIN_TIMEOUT, Drained, Protocol, Readiness, Registration, RegistrationBuilder,
 };

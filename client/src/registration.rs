@@ -232,11 +232,22 @@ impl RegistrationBuilder {
             .own_release()
             .instance_started(&self.request.service, &self.instance.group);
         self.request.instance = Some(self.instance);
-        self.client.leases().add(&lease)?;
+
+        let leases = self.client.leases();
+        leases.add(&lease)?;
+        if leases.count(&lease.key.service) == 2 {
+            tracing::warn!(
+                service = lease.key.service,
+                "this client registers one service at several addresses, and callers balance across \
+                 all of them; if they serve different protocols or routes, use separate service names"
+            );
+        }
 
         let instance = Arc::new(RegisteredInstance::new(self.client, lease, self.request));
         let stop = CancellationToken::new();
-        tokio::spawn(Arc::clone(&instance).keep_registered(stop.clone()));
+        let task = Arc::clone(&instance).keep_registered(stop.clone());
+        instance.client.runtime().spawn(task);
+
         Ok(Registration {
             instance,
             _stop: stop.drop_guard(),
@@ -299,7 +310,7 @@ impl Registration {
     async fn set_status(&self, status: wire::InstanceStatus, reason: &str) -> Result<(), Error> {
         self.instance.set_desired_status(status, reason);
         // A lost lease is no error here, because the next registration carries the new status.
-        self.instance.set_status(status, DEFAULT_DEADLINE).await?;
+        self.instance.send_status(DEFAULT_DEADLINE).await?;
         Ok(())
     }
 
@@ -381,9 +392,8 @@ impl Registration {
         let started = Instant::now();
         self.instance.stop_registering().await;
 
-        let status = wire::InstanceStatus::Draining;
         let deadline = timeout.max(DEFAULT_DEADLINE);
-        let Some(revision) = self.instance.set_status(status, deadline).await? else {
+        let Some(revision) = self.instance.send_status(deadline).await? else {
             // The lease was lost, so the instance is in no view, and there are no acks to wait for.
             return Ok(Drained {
                 complete: true,

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use http::request;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::endpoint_set::EndpointSet;
 use trimtab_client_core::balance::endpoint_stats::EndpointStats;
-use trimtab_client_core::balance::fallback::FallbackLevel;
 use trimtab_client_core::balance::pick_endpoint::{GroupChoice, pick};
 use trimtab_client_core::balance::picker::Picker;
 use trimtab_client_core::caller_info::CallerInfo;
@@ -21,21 +21,13 @@ use trimtab_client_core::explain::Explanation;
 use trimtab_client_core::sticky::Affinity;
 use trimtab_client_core::watch::subscriptions::{Source, ViewState};
 
-use crate::endpoint::open_connections::{CONNECTIONS_MAX, ClosedEndpoints};
-use crate::endpoint::subchannel::{ConnectionContext, Protocol, Subchannel};
+use crate::endpoint::context::{ConnectionContext, Protocol};
+use crate::endpoint::subchannel::Subchannel;
 use crate::endpoint::{Endpoint, InFlight};
 use crate::error::Error;
 use crate::metrics::ServiceMetrics;
 use crate::pace::pause_after;
 use crate::registry::subscriptions::Subscription;
-use crate::tls::InstanceTls;
-
-/// The maximum number of concurrent attempts to connect, for one service.
-const ATTEMPTS_AT_ONCE: usize = 256;
-
-/// The maximum number of concurrent lookups of host names, for one service. Each takes a thread of
-/// Tokio's blocking pool, which the connections to the registry need too.
-const LOOKUPS_AT_ONCE: usize = 32;
 
 /// The maximum number of calls that wait for an endpoint. Further calls fail at once. Each waiting
 /// call needs a few kB.
@@ -53,6 +45,7 @@ const FORMER_PICKER_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct ServiceChannel {
     shared: Arc<Shared>,
     subscription: Arc<Subscription>,
+    worker: JoinHandle<()>,
     _stop: DropGuard,
     /// Keeps the watch and the load reports running.
     _streams: Arc<DropGuard>,
@@ -94,8 +87,7 @@ enum Event {
 impl ServiceChannel {
     pub(crate) fn start(
         subscription: Subscription,
-        protocol: Protocol,
-        tls: InstanceTls,
+        context: ConnectionContext,
         caller: Arc<CallerInfo>,
         streams: Arc<DropGuard>,
     ) -> Self {
@@ -104,19 +96,7 @@ impl ServiceChannel {
             picker: ArcSwap::default(),
             uses_cached_view: AtomicBool::new(false),
             version: watch::Sender::new(0),
-            context: Arc::new(ConnectionContext {
-                protocol,
-                tls,
-                changed: Notify::new(),
-                suspicion: Arc::default(),
-                last_error: Mutex::new(None),
-                attempts: Semaphore::new(ATTEMPTS_AT_ONCE),
-                lookups: Arc::new(Semaphore::new(LOOKUPS_AT_ONCE)),
-                stream_freed: Arc::default(),
-                connecting: Arc::default(),
-                connected: Mutex::new(None),
-                closed: ClosedEndpoints::new(*CONNECTIONS_MAX),
-            }),
+            context: Arc::new(context),
             metrics: ServiceMetrics::new(subscription.service()),
             waiting: Semaphore::new(WAITING_CALLS_MAX),
         });
@@ -132,11 +112,12 @@ impl ServiceChannel {
             ),
             subscription: Arc::clone(&subscription),
         };
-        tokio::spawn(worker.run(stop.clone()));
+        let worker = shared.context.runtime.spawn(worker.run(stop.clone()));
 
         Self {
             shared,
             subscription,
+            worker,
             _stop: stop.drop_guard(),
             _streams: streams,
         }
@@ -154,8 +135,16 @@ impl ServiceChannel {
         &self.shared.metrics
     }
 
-    pub(crate) fn connection_context(&self) -> &Arc<ConnectionContext> {
-        &self.shared.context
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.shared.context.runtime
+    }
+
+    /// Fails if the client's runtime has shut down, since the route would never be updated again.
+    pub(crate) fn check_running(&self) -> Result<(), Error> {
+        if self.worker.is_finished() {
+            return Err(Error::RuntimeShutDown);
+        }
+        Ok(())
     }
 
     /// The revision of the view in use; 0 before the first view.
@@ -228,6 +217,7 @@ impl ServiceChannel {
         wait_for_ready: bool,
         deadline: Option<tokio::time::Instant>,
     ) -> Result<InFlight, Error> {
+        self.check_running()?;
         if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity) {
             return Ok(in_flight);
         }
@@ -248,7 +238,7 @@ impl ServiceChannel {
                 // This future is created before the pick, so that it notices a stream that is
                 // freed between a failed pick and the wait.
                 let stream_freed = self.shared.context.stream_freed.notified();
-                let may_wait = wait_for_ready || self.shared.may_become_available(request);
+                let may_wait = wait_for_ready || self.shared.is_worth_waiting(request);
                 if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity)
                 {
                     return Some(in_flight);
@@ -344,7 +334,7 @@ impl Shared {
             let (endpoint, pick_context) = pick(picker, choice, tried, affinity, now, rng)?;
 
             let stream = match self.context.protocol {
-                Protocol::Tcp | Protocol::Http1 => None,
+                Protocol::Tcp | Protocol::Http1 { .. } => None,
                 Protocol::Http2 { .. } => match endpoint.connection.acquire_stream() {
                     Some(stream) => Some(stream),
                     None => {
@@ -366,20 +356,15 @@ impl Shared {
         }
     }
 
-    /// Whether an endpoint may be available soon: there is no view yet, a connection is
-    /// being opened, or only free streams are missing.
-    fn may_become_available(&self, request: Option<&request::Parts>) -> bool {
+    fn is_worth_waiting(&self, request: Option<&request::Parts>) -> bool {
         let picker = self.picker.load();
         let (picker, _) = picker.for_request(request);
-        // Each clone of `connecting` stands for a connection that is being opened.
-        picker.revision() == 0
-            || Arc::strong_count(&self.context.connecting) > 1
-            || picker.fallback_level() != FallbackLevel::Nothing
+        picker.is_worth_waiting()
     }
 
     fn no_instance(&self, request: Option<&request::Parts>) -> Error {
         self.metrics.no_instance.increment(1);
-        let last_error = &self.context.last_error;
+        let last_error = self.context.last_error.lock();
         let picker = self.picker.load();
         let (picker, rule) = picker.for_request(request);
 
@@ -389,8 +374,14 @@ impl Shared {
         Error::NoInstance {
             service: self.service.to_string(),
             known: endpoints.len(),
+            not_ready: endpoints
+                .iter()
+                .filter(|endpoint| endpoint.is_starting())
+                .count(),
             without_free_stream: stats.filter(is_full).count(),
-            last_error: last_error.lock().clone(),
+            last_error: last_error
+                .as_ref()
+                .map(|(address, error)| format!("{address}: {error}")),
             rule: rule.map(str::to_owned),
         }
     }
@@ -457,13 +448,13 @@ impl Worker {
         let source = newest.source();
         let cluster = match source {
             Source::Registry { cluster } => Some(cluster),
-            Source::Disk { .. } => None,
+            Source::Disk { .. } | Source::Static => None,
         };
         self.endpoint_set
             .apply_view(view, cluster, Instant::now(), open);
         self.shared
             .uses_cached_view
-            .store(cluster.is_none(), Ordering::Release);
+            .store(matches!(source, Source::Disk { .. }), Ordering::Release);
 
         // The ack promises that no call starts with the former picker, so it waits for its users.
         let replaced = self.swap_picker();
@@ -493,12 +484,8 @@ impl Worker {
 
     /// Builds a new picker, and wakes the calls that wait for an endpoint. Returns the former one.
     fn swap_picker(&mut self) -> Arc<Picker<Arc<Endpoint>>> {
-        let connected = self.shared.context.connected.lock().take();
         let picker = self.endpoint_set.picker(Instant::now(), &mut rand::rng());
         let replaced = self.shared.picker.swap(Arc::new(picker));
-        // `connected` is a clone of `connecting`, and calls keep waiting while such a clone exists.
-        // So it is dropped before the calls are woken.
-        drop(connected);
         self.shared.version.send_modify(|version| *version += 1);
         replaced
     }

@@ -82,7 +82,7 @@ const CLIENT: &[&[&str]] = &[
     &["client_inner", "registration"],
     &["call"],
     &["service"],
-    &["endpoint"],
+    &["endpoint", "static_addresses"],
     &["registry"],
     &["call::status_details"],
     &["incoming", "propagation"],

@@ -38,6 +38,35 @@ fn no_dependency_needs_a_newer_rust_than_the_workspace() {
     assert!(readme.contains(&named), "README.md must name {named}");
 }
 
+/// CI only builds the locked versions, so a published crate mustn't claim to support older ones.
+#[test]
+fn published_crates_require_the_versions_that_are_tested() {
+    let metadata = cargo(&["metadata", "--format-version=1", "--frozen", "--no-deps"]);
+    let metadata: Value = serde_json::from_str(&metadata).expect("JSON");
+    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("readable");
+
+    let packages = metadata["packages"].as_array().expect("packages");
+    let dependencies: Vec<&Value> = packages
+        .iter()
+        .filter(|package| package["publish"].is_null())
+        .flat_map(|package| package["dependencies"].as_array().expect("dependencies"))
+        .filter(|dependency| dependency["kind"] != "dev")
+        .collect();
+    assert!(dependencies.len() > 20);
+
+    for dependency in dependencies {
+        let name = &dependency["name"];
+        let requirement = dependency["req"].as_str().expect("a requirement");
+        let [major, minor, patch] = numbers(requirement.trim_start_matches(['^', '=']));
+
+        let entry = format!("name = {name}\nversion = \"{major}.{minor}.{patch}\"");
+        assert!(
+            lock.contains(&entry),
+            "raise {name} {requirement} to its locked version"
+        );
+    }
+}
+
 /// With another feature, `cargo test` would compile a package again, and all that depend on it.
 #[test]
 fn tests_reuse_the_build_of_cargo_run() {

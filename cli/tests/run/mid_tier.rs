@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
-use trimtab_client::http_client::HttpClient;
+use trimtab_client::http_client::ClientWithMiddleware;
 use trimtab_client::{Client, Deadline, Error};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
@@ -25,7 +25,7 @@ struct Shop {
     registry: Registry,
     has_tls: bool,
     runtime: Runtime,
-    http: HttpClient,
+    http: ClientWithMiddleware,
 }
 
 /// Visitors that call the storefront. Each stops at its first error.
@@ -97,7 +97,7 @@ impl Shop {
 
     fn start_load(&self) -> Load {
         let calls = Arc::new(AtomicU64::new(0));
-        let visit = |http: HttpClient, calls: Arc<AtomicU64>| async move {
+        let visit = |http: ClientWithMiddleware, calls: Arc<AtomicU64>| async move {
             let mut ticks = interval(Duration::from_millis(30));
             loop {
                 ticks.tick().await;
@@ -128,10 +128,10 @@ impl Load {
     }
 }
 
-async fn get_item(http: &HttpClient) -> Result<String, Error> {
+async fn get_item(http: &ClientWithMiddleware) -> Result<String, Error> {
     let request = http
         .get("http://storefront.trimtab/items/7")
-        .extension(Deadline::after(WAIT_TIMEOUT));
+        .with_extension(Deadline::after(WAIT_TIMEOUT));
     Ok(request.send().await?.error_for_status()?.text().await?)
 }
 

@@ -239,7 +239,9 @@ fn verdict<C: Connection>(
 
     match endpoint.connection.state() {
         ConnectionState::Connecting => return Verdict::Connecting,
-        ConnectionState::Disconnected => return Verdict::NotConnected,
+        ConnectionState::Reconnecting | ConnectionState::Disconnected => {
+            return Verdict::NotConnected;
+        }
         ConnectionState::Connected => {}
     }
 

@@ -8,6 +8,7 @@ use std::time::Instant;
 pub use self::group_load::OpenCall;
 use self::group_load::{Counts, Errors};
 pub(crate) use self::group_load::{GroupLoad, GroupReport};
+pub use self::upload::Upload;
 use crate::load_report::samples::Sampling;
 use crate::load_report::waits::Baseline;
 use crate::metrics::GroupMetrics;
@@ -17,6 +18,7 @@ mod methods;
 mod samples;
 #[cfg(test)]
 mod tests;
+mod upload;
 mod waits;
 
 /// Calls to the groups of one service.

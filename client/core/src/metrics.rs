@@ -90,7 +90,10 @@ impl CallCounters {
             Outcome::ClientError => &self.client_error,
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost => &self.failure,
             Outcome::Overloaded => &self.overloaded,
-            Outcome::Overtaken | Outcome::Cancelled | Outcome::Abandoned => &self.cancelled,
+            Outcome::Overtaken
+            | Outcome::Cancelled
+            | Outcome::Abandoned
+            | Outcome::UploadFailed => &self.cancelled,
             Outcome::NotSent => return,
         };
         counter.increment(1);

@@ -12,6 +12,7 @@
 //! | `Overtaken` | failure | given up |
 //! | `Cancelled` | failure, if it waited long | given up |
 //! | `Abandoned` | nothing | given up |
+//! | `UploadFailed` | nothing | cancelled |
 //! | `NotSent` | nothing | nothing |
 //!
 //! A call that is given up is a failed call if it waited far longer than usual for its response.
@@ -40,6 +41,8 @@ pub enum Outcome {
     /// The call ended without a result, and the cause may be in the caller. For example, an earlier
     /// attempt got its response.
     Abandoned,
+    /// The request body stalled or returned an error, which says nothing about the endpoint.
+    UploadFailed,
     /// The endpoint did not receive the call. The call is not counted.
     NotSent,
 }

@@ -15,14 +15,18 @@ use trimtab_proto::demo::v1::{
     GetUnitsRequest, GetUnitsResponse, WatchUnitsRequest, WatchUnitsResponse,
 };
 
+mod telemetry;
+
 struct Warehouse;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt::init();
+    telemetry::init("inventory");
     let address = std::env::args().nth(1).unwrap_or("127.0.0.1:0".into());
 
-    let server = Server::builder().add_service(InventoryServer::new(Warehouse));
+    let server = Server::builder()
+        .trace_fn(telemetry::server_span)
+        .add_service(InventoryServer::new(Warehouse));
 
     let client = Client::from_env()?;
     let instance = client.instance("inventory").bind(address).await?;

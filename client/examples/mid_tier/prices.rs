@@ -4,15 +4,19 @@
 
 use axum::extract::Path;
 use axum::routing::get;
-use axum::{Json, Router};
+use axum::{Json, Router, middleware};
 use trimtab_client::Client;
+
+mod telemetry;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt::init();
+    telemetry::init("prices");
     let address = std::env::args().nth(1).unwrap_or("127.0.0.1:0".into());
 
-    let app = Router::new().route("/items/{id}", get(cents));
+    let app = Router::new()
+        .route("/items/{id}", get(cents))
+        .layer(middleware::from_fn(telemetry::trace));
 
     let client = Client::from_env()?;
     let instance = client.instance("prices").bind(address).await?;

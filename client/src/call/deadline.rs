@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 /// The header that has the remaining time of a call. HTTP has no standard one, so its requests get
 /// that of gRPC too.
-const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+pub(super) const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// gRPC allows eight digits before the unit.
 const DIGITS_MAX: usize = 8;
@@ -20,7 +20,8 @@ const CLOCKS_APART: Duration = Duration::from_millis(10);
 const DECADES: Duration = Duration::from_secs(60 * 60 * 24 * 365 * 30);
 
 /// The deadline of a call. Put it into the extensions of a request. If the request also
-/// has the header `grpc-timeout`, the earlier deadline counts.
+/// has a [trusted](crate::BalancerBuilder::untrusted_requests) `grpc-timeout` header, the earlier
+/// deadline applies.
 ///
 /// A service that calls other services can pass its own deadline on in this way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

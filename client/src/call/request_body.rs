@@ -1,25 +1,40 @@
 //! The body of a request, for one attempt or for several.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use http_body::{Body as _, Frame};
+use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::{BodyStream, Full, StreamBody};
+use tonic::Status;
 use tonic::body::Body;
+use trimtab_client_core::load_report::Upload;
 
 /// The body of a request. A single message can be sent again. A stream of messages cannot.
 pub(crate) enum RequestBody {
     /// The whole body. `None` if it is empty.
     Whole(Option<Bytes>),
-    /// A body that can be read only once. `None` after it was sent.
-    Stream(Option<Body>),
+    /// A body that can be read only once.
+    Stream {
+        /// `None` once it has been sent.
+        body: Option<Body>,
+        upload: Arc<Upload>,
+    },
+}
+
+/// A streamed body that records its stalls and errors.
+struct Tracked {
+    inner: Body,
+    upload: Arc<Upload>,
+    tracks_stalls: bool,
 }
 
 impl RequestBody {
     /// Polls the body once or twice, to find out whether it is complete.
-    pub(crate) fn new(mut body: Body) -> Self {
+    pub(crate) fn new(mut body: Body, tracks_stalls: bool) -> Self {
         if body.is_end_stream() {
             return Self::Whole(None);
         }
@@ -29,7 +44,7 @@ impl RequestBody {
         let mut context = Context::from_waker(Waker::noop());
         let mut poll = || Pin::new(&mut body).poll_frame(&mut context);
         let Poll::Ready(first) = poll() else {
-            return Self::Stream(Some(body));
+            return Self::stream(body, tracks_stalls);
         };
         let Some(first) = first else {
             return Self::Whole(None);
@@ -50,8 +65,22 @@ impl RequestBody {
                 let read: Vec<Result<Frame<Bytes>, _>> =
                     [first].into_iter().chain(second).collect();
                 let frames = stream::iter(read).chain(BodyStream::new(body));
-                Self::Stream(Some(Body::new(StreamBody::new(frames))))
+                Self::stream(Body::new(StreamBody::new(frames)), tracks_stalls)
             }
+        }
+    }
+
+    fn stream(inner: Body, tracks_stalls: bool) -> Self {
+        let upload = Arc::new(Upload::default());
+        let tracked = Tracked {
+            inner,
+            upload: Arc::clone(&upload),
+            tracks_stalls,
+        };
+
+        Self::Stream {
+            body: Some(Body::new(tracked)),
+            upload,
         }
     }
 
@@ -60,20 +89,47 @@ impl RequestBody {
         match self {
             Self::Whole(None) => Some(Body::empty()),
             Self::Whole(Some(data)) => Some(Body::new(Full::new(data.clone()))),
-            Self::Stream(body) => body.take(),
+            Self::Stream { body, .. } => body.take(),
         }
     }
 
     /// Stores a body that was not sent, for the next attempt.
     pub(crate) fn restore(&mut self, unsent: Body) {
-        if let Self::Stream(body) = self {
+        if let Self::Stream { body, .. } = self {
             *body = Some(unsent);
         }
     }
 
     /// Whether the body can be sent in another attempt.
     pub(crate) fn is_available(&self) -> bool {
-        !matches!(self, Self::Stream(None))
+        !matches!(self, Self::Stream { body: None, .. })
+    }
+}
+
+impl http_body::Body for Tracked {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let polled = Pin::new(&mut self.inner).poll_frame(cx);
+        match polled {
+            Poll::Ready(Some(Err(_))) => self.upload.fail(),
+            _ if !self.tracks_stalls => {}
+            Poll::Ready(_) => self.upload.resume(Instant::now()),
+            Poll::Pending => self.upload.stall(Instant::now()),
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
     }
 }
 
@@ -95,18 +151,18 @@ mod tests {
     #[tokio::test]
     async fn body_of_one_message_is_available_again() {
         for body in [frames(&["abc"]), Body::new(Full::new(Bytes::from("abc")))] {
-            let mut body = RequestBody::new(body);
+            let mut body = RequestBody::new(body, true);
             for _ in 0..3 {
                 assert_eq!(sent(&mut body).await.unwrap(), "abc");
             }
         }
-        let mut empty = RequestBody::new(Body::empty());
+        let mut empty = RequestBody::new(Body::empty(), true);
         assert!(empty.take().unwrap().is_end_stream());
     }
 
     #[tokio::test]
     async fn stream_is_complete_and_sent_once() {
-        let mut body = RequestBody::new(frames(&["a", "b", "c"]));
+        let mut body = RequestBody::new(frames(&["a", "b", "c"]), true);
         let unsent = body.take().unwrap();
         assert!(!body.is_available());
         body.restore(unsent);

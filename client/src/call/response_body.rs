@@ -81,7 +81,7 @@ impl ResponseBody {
     pub(crate) fn end_call_after(&mut self, closed: impl Future<Output = ()> + Send + 'static) {
         let in_flight = self.in_flight.take();
         let channel = Arc::clone(&self.channel);
-        tokio::spawn(async move {
+        self.channel.runtime().spawn(async move {
             closed.await;
             // The call must end before the last load report of the channel.
             drop(in_flight);

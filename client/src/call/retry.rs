@@ -21,6 +21,7 @@ use crate::call::classify::grpc_code;
 #[derive(Debug, Clone)]
 pub struct RetryPolicy {
     pub(crate) max_attempts: usize,
+    pub(crate) safe_method_retries: usize,
     pub(crate) attempt_timeout: Option<Duration>,
     codes: Arc<[Code]>,
     budget: Arc<TpsBudget>,
@@ -30,6 +31,7 @@ impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
             max_attempts: 3,
+            safe_method_retries: 1,
             attempt_timeout: None,
             codes: [
                 Code::Unavailable,
@@ -51,6 +53,20 @@ impl RetryPolicy {
     pub fn max_attempts(self, max_attempts: usize) -> Self {
         Self {
             max_attempts,
+            ..self
+        }
+    }
+
+    /// How many times to retry a GET, HEAD, OPTIONS or TRACE request that isn't marked idempotent,
+    /// if its connection breaks before the response. [`max_attempts`](Self::max_attempts) still
+    /// applies.
+    ///
+    /// The default of 1 hides an instance crash from callers, but a request that causes a crash
+    /// takes down two instances. Use 0 to match reqwest.
+    #[must_use]
+    pub fn safe_method_retries(self, retries: usize) -> Self {
+        Self {
+            safe_method_retries: retries,
             ..self
         }
     }

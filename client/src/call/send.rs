@@ -1,9 +1,12 @@
 //! Sends the request of a call to the chosen endpoint.
 
+use std::sync::Arc;
+
 use http::uri::PathAndQuery;
 use http::{Request, Uri};
 
 use crate::call::Call;
+use crate::call::request_body::RequestBody;
 use crate::endpoint::InFlight;
 use crate::endpoint::failure::PendingResponse;
 
@@ -28,7 +31,10 @@ impl Call {
             bucket.write_to(headers);
         }
 
-        Some(in_flight.send(request, self.channel.connection_context()))
+        if let RequestBody::Stream { upload, .. } = &self.body {
+            in_flight.track_upload(Arc::clone(upload));
+        }
+        Some(in_flight.send(request))
     }
 
     fn uri_at(&self, in_flight: &InFlight) -> Option<Uri> {

@@ -19,8 +19,9 @@ use tokio::time::interval;
 use tonic::body::Body;
 use trimtab_client_core::balance::endpoint_stats::EndpointStats;
 
+use crate::endpoint::error::Loss;
 use crate::endpoint::failure::{Failure, PendingResponse};
-use crate::endpoint::http2::{Http2, Spawner, reason};
+use crate::endpoint::http2::{Http2, Spawner};
 use crate::endpoint::open_connections::{Counted, are_too_many};
 
 /// The maximum number of connections from one process to one endpoint that take calls.
@@ -55,7 +56,9 @@ struct State {
     connections: Vec<Connection>,
     next_id: u64,
     /// The reason why the last connection ended.
-    last_end: String,
+    last_end: Loss,
+    /// Whether a request was sent since the last [`ConnectionSet::take_was_used`].
+    was_used: bool,
     /// Whether a call began since the last [`ConnectionSet::tick`].
     was_called: bool,
 }
@@ -81,8 +84,8 @@ enum Need {
     Nothing,
     /// All streams are in use, and an additional connection is allowed.
     Streams,
-    /// No connection takes calls. The text is the reason why the last connection ended.
-    Connection(String),
+    /// The last connection was lost.
+    Connection(Loss),
 }
 
 /// One stream of a connection, for one call. Dropping it frees the stream.
@@ -132,7 +135,7 @@ impl ConnectionSet {
             });
             let ended = ended.await;
 
-            set.retire(id, reason(ended));
+            set.retire(id, Loss::from_result(ended));
             // Dropping `requests` returns the unsent requests to their calls, which try again. The
             // connection is retired first, so that they do not pick it a second time.
             drop(requests);
@@ -166,7 +169,7 @@ impl ConnectionSet {
     }
 
     /// Sends no more calls to a connection. Calls in flight may continue.
-    fn retire(&self, id: u64, reason: String) {
+    fn retire(&self, id: u64, reason: Loss) {
         self.change(|state| {
             let mut connections = state.connections.iter_mut();
             let connection = connections.find(|connection| connection.id == id);
@@ -188,6 +191,7 @@ impl ConnectionSet {
 
         connection.calls += 1;
         state.was_called = true;
+        state.was_used = true;
         self.publish(&state);
         drop(state);
 
@@ -198,14 +202,22 @@ impl ConnectionSet {
         })
     }
 
-    /// Whether a connection takes calls, now or when it has a free stream.
-    pub(crate) fn takes_calls(&self) -> bool {
-        self.state().open().next().is_some()
+    /// Whether a request was sent since this was last called. It doesn't require a response,
+    /// because in a burst GOAWAY can overtake all of them.
+    pub(crate) fn take_was_used(&self) -> bool {
+        std::mem::take(&mut self.state().was_used)
+    }
+
+    /// Waits until no connection accepts requests.
+    pub(crate) async fn until_disconnected(&self) {
+        while self.state().open().next().is_some() {
+            self.exhausted.notified().await;
+        }
     }
 
     /// Waits until the endpoint needs another connection. Returns the reason why the last
     /// connection ended. Returns `None` if there are connections and all their streams are in use.
-    pub(crate) async fn connection_needed(&self) -> Option<String> {
+    pub(crate) async fn connection_needed(&self) -> Option<Loss> {
         loop {
             let need = self.state().need();
             match need {
@@ -233,13 +245,13 @@ impl ConnectionSet {
     }
 
     /// Ends all connections at once, with the calls on them.
-    pub(crate) fn abort(&self, reason: &str) {
+    pub(crate) fn abort(&self, reason: Loss) {
         self.change(|state| {
             for connection in &mut state.connections {
                 connection.sender = None;
                 connection.spawner.abort();
             }
-            reason.clone_into(&mut state.last_end);
+            state.last_end = reason;
         });
     }
 
@@ -436,7 +448,7 @@ mod tests {
         let (set, stats) = set();
         let lost = connect(&set, 1).await;
         let call = set.acquire().unwrap();
-        set.retire(lost, String::new());
+        set.retire(lost, Loss::Closed);
         assert!(matches!(set.state().need(), Need::Connection(_)));
         connect(&set, 1).await;
         drop(call);
@@ -454,7 +466,7 @@ mod tests {
             let (sender, requests) = opened.await.unwrap();
             let retired = set.insert(sender, spawner, 1);
             let call = set.acquire().unwrap();
-            set.retire(retired, String::new());
+            set.retire(retired, Loss::Closed);
             peers.push((far, requests, call));
         }
         set.state().abort_retired();

@@ -13,15 +13,16 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
+use crate::endpoint::error::{ConnectError, Loss};
 use crate::endpoint::failure::Failure;
 use crate::endpoint::open_connections::{Counted, are_at_limit, are_too_many};
-use crate::error::with_causes;
 use crate::tls::ClientStream;
 
 /// A connection is closed after this time without a call. Many servers and proxies do that after
@@ -31,10 +32,20 @@ const IDLE_MAX: Duration = Duration::from_secs(50);
 /// The number of connections that each endpoint may have even when this process is at its limit.
 const CONNECTIONS_RESERVED: usize = 8;
 
+/// The maximum number of concurrent connection attempts. A larger burst could overflow the server's
+/// accept queue, which often holds only 128.
+const CONNECTS_MAX: usize = 64;
+
+/// At the process's connection limit, a request checks this many times for room, at this interval,
+/// before it tries another endpoint.
+const ROOM_CHECKS: u32 = 10;
+const ROOM_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The connections to one endpoint.
-#[derive(Default)]
 pub(crate) struct Pool {
     state: Mutex<State>,
+    connects: Semaphore,
+    became_idle: Notify,
 }
 
 #[derive(Default)]
@@ -64,6 +75,16 @@ pub(crate) struct Connection {
 #[derive(Clone)]
 pub(crate) struct SocketClosed(pub(crate) CancellationToken);
 
+impl Default for Pool {
+    fn default() -> Self {
+        Self {
+            state: Mutex::default(),
+            connects: Semaphore::new(CONNECTS_MAX),
+            became_idle: Notify::new(),
+        }
+    }
+}
+
 impl Pool {
     /// Takes the idle connection that was used last.
     pub(crate) fn take_idle(&self) -> Option<Connection> {
@@ -76,9 +97,32 @@ impl Pool {
         None
     }
 
+    /// Waits for an idle connection. Cancel safe.
+    pub(crate) async fn next_idle(&self) -> Connection {
+        loop {
+            if let Some(connection) = self.take_idle() {
+                return connection;
+            }
+            self.became_idle.notified().await;
+        }
+    }
+
+    /// Waits until another connection may be opened. Hold the permit while connecting.
+    pub(crate) async fn turn_to_connect(&self) -> Result<SemaphorePermit<'_>, ConnectError> {
+        for _ in 0..ROOM_CHECKS {
+            if let Ok(permit) = self.connects.acquire().await
+                && self.has_room()
+            {
+                return Ok(permit);
+            }
+            sleep(ROOM_INTERVAL).await;
+        }
+        Err(ConnectError::FileLimit)
+    }
+
     /// Whether another connection may be opened. Without a limit, the calls to one frozen service
     /// would use up the files of this process.
-    pub(crate) fn has_room(&self) -> bool {
+    fn has_room(&self) -> bool {
         !are_at_limit() || self.state.lock().tasks.len() < CONNECTIONS_RESERVED
     }
 
@@ -88,18 +132,20 @@ impl Pool {
     }
 
     /// Starts HTTP on a new connection.
-    pub(crate) async fn open(&self, stream: ClientStream) -> Result<Connection, String> {
+    pub(crate) async fn open(
+        &self,
+        stream: ClientStream,
+        counted: Counted,
+    ) -> Result<Connection, Loss> {
         // After an upgrade, the socket outlives the task of the connection. So the socket itself
         // owns the guards that signal its end and count it as open. The closure only holds them.
         let closed = CancellationToken::new();
-        let guards = (closed.clone().drop_guard(), Counted::new());
+        let guards = (closed.clone().drop_guard(), counted);
         let socket = InspectReader::new(stream, move |_| {
             let _guards = &guards;
         });
 
-        let (sender, connection) = handshake(TokioIo::new(socket))
-            .await
-            .map_err(|error| with_causes(&error))?;
+        let (sender, connection) = handshake(TokioIo::new(socket)).await?;
         self.state.lock().tasks.spawn(connection.with_upgrades());
 
         Ok(Connection {
@@ -146,6 +192,7 @@ impl Pool {
         if !state.is_closed {
             let since = Instant::now();
             state.idle.push(IdleConnection { connection, since });
+            self.became_idle.notify_one();
         }
     }
 

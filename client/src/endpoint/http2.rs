@@ -1,6 +1,5 @@
 //! Opens HTTP/2 connections.
 
-use std::error::Error as _;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -14,9 +13,8 @@ use tokio::task::AbortHandle;
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
 
+use crate::endpoint::error::Loss;
 use crate::endpoint::yielding_stream::YieldingStream;
-use crate::error::with_causes;
-use crate::registry::failed_attempt::needs_tls;
 use crate::tls::ClientStream;
 
 type Io = TokioIo<InspectReader<YieldingStream<ClientStream>, Box<dyn FnMut(&[u8]) + Send>>>;
@@ -44,7 +42,7 @@ pub(crate) async fn open(
     stream: ClientStream,
     keepalive: Option<Duration>,
     heard: &Arc<AtomicBool>,
-) -> Result<Http2, String> {
+) -> Result<Http2, Loss> {
     let (greet, greeted) = oneshot::channel();
     let mut greet = Some(greet);
     let heard = Arc::clone(heard);
@@ -64,25 +62,13 @@ pub(crate) async fn open(
     builder
         .timer(TokioTimer::new())
         .keep_alive_interval(keepalive);
-    let opened = builder.handshake(stream).await;
-    let (sender, mut requests) = opened.map_err(|error| with_causes(&error))?;
+    let (sender, mut requests) = builder.handshake(stream).await?;
 
     tokio::select! {
         // A server that needs TLS sends SETTINGS too.
         biased;
-        ended = &mut requests => Err(reason(ended)),
+        ended = &mut requests => Err(Loss::from_result(ended)),
         Ok(()) = greeted => Ok(Http2 { sender, requests, spawner }),
-    }
-}
-
-/// The reason why a connection takes no more requests.
-pub(crate) fn reason(ended: hyper::Result<()>) -> String {
-    match ended {
-        Ok(()) => "the instance closed the connection".to_owned(),
-        Err(error) if error.source().is_some_and(needs_tls) => {
-            "the instance needs TLS; set TRIMTAB_TLS or ClientBuilder::tls_dir".to_owned()
-        }
-        Err(error) => format!("the connection broke: {}", with_causes(&error)),
     }
 }
 

@@ -4,20 +4,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
+#[cfg(feature = "reqwest")]
+use reqwest_middleware::{ClientBuilder, ClientWithMiddleware};
 
 use crate::balancer::BalancerBuilder;
 use crate::client_inner::ClientInner;
 use crate::error::Error;
 #[cfg(feature = "reqwest")]
-use crate::http_client::reqwest_client::HttpClient;
+use crate::http_client::middleware::HttpMiddleware;
 use crate::http_client::service::{HttpService, Settings};
+
+/// The same default as reqwest's.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Settings of an HTTP client. Created by [`Client::http`](crate::Client::http).
 #[derive(Debug, Clone)]
-#[must_use = "call build_reqwest() or build_service() to get the client"]
+#[must_use = "call build_reqwest(), build_middleware() or build_service() to get the client"]
 pub struct HttpBuilder {
     settings: Settings,
     services: Vec<BalancerBuilder>,
+    #[cfg(feature = "reqwest")]
+    follows_redirects: bool,
 }
 
 impl HttpBuilder {
@@ -28,8 +35,11 @@ impl HttpBuilder {
                 timeout: None,
                 headers: HeaderMap::new(),
                 uses_http2: false,
+                tcp_user_timeout: Some(TCP_USER_TIMEOUT),
             },
             services: Vec::new(),
+            #[cfg(feature = "reqwest")]
+            follows_redirects: true,
         }
     }
 
@@ -53,6 +63,24 @@ impl HttpBuilder {
         self
     }
 
+    /// How long data sent over HTTP/1.1 may go unacknowledged before Linux closes the connection.
+    /// The default is 30 seconds, as in reqwest.
+    ///
+    /// This detects a lost machine, but it also fails a large upload that the server hasn't started
+    /// reading. Raise it, or pass `None`, if uploads can be queued for longer.
+    pub fn tcp_user_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
+        self.settings.tcp_user_timeout = timeout.into();
+        self
+    }
+
+    /// Whether to follow up to 10 redirects within a service, which is the default. A redirect to
+    /// another host is then an error. The tower service never follows redirects.
+    #[cfg(feature = "reqwest")]
+    pub fn follow_redirects(mut self, follow: bool) -> Self {
+        self.follows_redirects = follow;
+        self
+    }
+
     /// Uses these settings for one service, as in
     /// `.service(client.service("prices").idempotent(true))`.
     ///
@@ -73,7 +101,17 @@ impl HttpBuilder {
         HttpService::new(self.settings, &self.services)
     }
 
-    /// Returns a client with the methods and the responses of reqwest.
+    /// Returns a middleware for your own `reqwest-middleware` stack.
+    ///
+    /// # Errors
+    /// As [`build_service`](Self::build_service).
+    #[cfg(feature = "reqwest")]
+    pub fn build_middleware(self) -> Result<HttpMiddleware, Error> {
+        HttpMiddleware::new(self.settings, &self.services, self.follows_redirects)
+    }
+
+    /// Returns a default reqwest client with an [`HttpMiddleware`]. This builder's settings only
+    /// apply to Trimtab services, so its default headers never reach other hosts.
     ///
     /// # Errors
     /// As [`build_service`](Self::build_service), and as reqwest's `ClientBuilder::build`.
@@ -81,7 +119,9 @@ impl HttpBuilder {
     /// # Panics
     /// As reqwest does with its feature `rustls-no-provider`, if no provider is installed yet.
     #[cfg(feature = "reqwest")]
-    pub fn build_reqwest(self) -> Result<HttpClient, Error> {
-        HttpClient::new(self.build_service()?)
+    pub fn build_reqwest(self) -> Result<ClientWithMiddleware, Error> {
+        let other_hosts = reqwest::Client::builder().build()?;
+        let middleware = self.build_middleware()?;
+        Ok(ClientBuilder::new(other_hosts).with(middleware).build())
     }
 }

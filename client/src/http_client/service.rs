@@ -20,7 +20,7 @@ use crate::balancer::BalancerBuilder;
 use crate::call::response_body::ResponseBody;
 use crate::call::{CallOptions, call};
 use crate::client_inner::ClientInner;
-use crate::endpoint::subchannel::Protocol;
+use crate::endpoint::context::Protocol;
 use crate::error::Error;
 use crate::propagation::copy_missing;
 use crate::service::ServiceChannel;
@@ -56,6 +56,7 @@ pub(super) struct Settings {
     pub(super) timeout: Option<Duration>,
     pub(super) headers: HeaderMap,
     pub(super) uses_http2: bool,
+    pub(super) tcp_user_timeout: Option<Duration>,
 }
 
 /// A service, with the settings of its calls.
@@ -196,21 +197,32 @@ impl Settings {
                 builder.service
             )));
         } else {
-            builder.channel(Protocol::Http1)?
+            builder.channel(Protocol::Http1 {
+                tcp_user_timeout: self.tcp_user_timeout,
+            })?
         };
 
         let mut options = builder.options.clone();
         options.timeout = options.timeout.or(self.timeout);
+        if !builder.has_trust_setting {
+            options.is_untrusted = true;
+        }
         Ok(Target { channel, options })
     }
+}
+
+/// Returns the service that a lowercase host names, if any.
+pub(super) fn service_of(host: &str) -> Option<&str> {
+    host.trim_end_matches('.').strip_suffix(SUFFIX)
 }
 
 /// Returns the service of a URL, in lower case. The errors name only the host, because the rest of
 /// a URL can contain a secret.
 fn service_name(uri: &Uri) -> Result<String, Error> {
     let mut host = uri.host().unwrap_or_default().to_ascii_lowercase();
+    let length = service_of(&host).map_or(0, str::len);
 
-    let problem = if !host.ends_with(SUFFIX) {
+    let problem = if length == 0 {
         "it is no service; write http://SERVICE.trimtab/, and use another client for other hosts"
     } else if uri.scheme() != Some(&Scheme::HTTP) {
         "write http://, also for a WebSocket or TLS. The registry decides about TLS, and \
@@ -221,7 +233,7 @@ fn service_name(uri: &Uri) -> Result<String, Error> {
     {
         "the URL has a port or a user; remove it, because each instance has registered its port"
     } else {
-        host.truncate(host.len() - SUFFIX.len());
+        host.truncate(length);
         return Ok(host);
     };
     Err(Error::invalid(format!(

@@ -38,7 +38,9 @@ struct State {
 ///
 /// With tonic, each request has it in its extensions, and `Request::remote_addr` returns `None`.
 /// With axum, serve `app.into_make_service_with_connect_info::<Caller>()`, and extract a
-/// `ConnectInfo<Caller>`.
+/// `ConnectInfo<Caller>`. axum only supports one such type, so handlers that extract
+/// `ConnectInfo<SocketAddr>` would then return 500. To keep those working, stay with `SocketAddr`
+/// and serve `incoming.tap_io(|_| {})`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     pub(super) address: SocketAddr,

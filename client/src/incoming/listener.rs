@@ -14,7 +14,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -28,9 +28,12 @@ use crate::tls::{self, Credentials};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum number of unfinished handshakes. They also use at most an eighth of the open files.
-/// Beyond the limit, the oldest handshake is aborted. Anyone can begin a handshake, so stalled ones
-/// must not keep other callers out.
+/// At the limit, new connections wait in the kernel's accept queue.
 const HANDSHAKES_MAX: usize = 256;
+
+/// At the limit, a handshake this old is evicted. Anyone can start a handshake, so stalled ones
+/// mustn't lock other callers out.
+const EVICT_AFTER: Duration = Duration::from_secs(2);
 
 /// The pause after an error of the listener. There may be no file descriptors.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
@@ -53,8 +56,10 @@ pub struct Incoming {
     tls: Option<ServerTls>,
     connections: Connections,
     handshakes: JoinSet<io::Result<Secured>>,
-    /// The tasks of `handshakes`, the oldest first. Some may have finished.
-    handshake_order: VecDeque<AbortHandle>,
+    /// The tasks in `handshakes` with their start times, oldest first. Some may have finished.
+    handshake_order: VecDeque<(Instant, AbortHandle)>,
+    /// Wakes the listener when the oldest handshake can be evicted.
+    eviction: Option<Pin<Box<Sleep>>>,
     /// The open connections of each identity, to limit the files that callers use.
     by_identity: OpenConnections,
     /// The end of the [`ERROR_PAUSE`] after the last attempt to accept, if that has failed.
@@ -98,6 +103,7 @@ impl Incoming {
             connections: Connections::default(),
             handshakes: JoinSet::new(),
             handshake_order: VecDeque::new(),
+            eviction: None,
             by_identity: OpenConnections::new(*FILES - *FILES / 4),
             pause: None,
             next_warning: Instant::now(),
@@ -110,7 +116,9 @@ impl Incoming {
 
     /// Returns the next connection that is ready for requests.
     pub(super) fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<IncomingConnection> {
-        while let Poll::Ready((socket, address)) = self.poll_socket(cx) {
+        while self.poll_room(cx).is_ready()
+            && let Poll::Ready((socket, address)) = self.poll_socket(cx)
+        {
             if let Err(error) = set_options(&socket) {
                 tracing::debug!(%error, %address, "cannot set the options of a connection");
             }
@@ -121,6 +129,9 @@ impl Incoming {
         }
 
         while let Some(finished) = ready!(self.handshakes.poll_join_next(cx)) {
+            // There's room for another handshake now.
+            cx.waker().wake_by_ref();
+
             match finished {
                 Ok(Ok(Secured { connection, evict })) => match &connection.caller().identity {
                     Some(identity) if !self.by_identity.admit(identity, evict) => {
@@ -192,22 +203,30 @@ impl Incoming {
         )
     }
 
-    fn start_handshake(&mut self, socket: TcpStream, address: SocketAddr, tls: ServerTls) {
+    /// Waits until another handshake can start, evicting a stalled one if necessary.
+    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let handshakes_max = HANDSHAKES_MAX.min(*FILES / 8);
         if self.handshake_order.len() >= handshakes_max {
-            self.handshake_order
-                .retain(|handshake| !handshake.is_finished());
-        }
-        if self.handshake_order.len() >= handshakes_max
-            && let Some(oldest) = self.handshake_order.pop_front()
-        {
-            oldest.abort();
+            self.handshake_order.retain(|(_, task)| !task.is_finished());
         }
 
+        if self.handshake_order.len() >= handshakes_max
+            && let Some((started, oldest)) = self.handshake_order.front()
+        {
+            let timer = Box::pin(sleep_until(*started + EVICT_AFTER));
+            ready!(self.eviction.insert(timer).as_mut().poll(cx));
+
+            oldest.abort();
+            self.handshake_order.pop_front();
+        }
+        Poll::Ready(())
+    }
+
+    fn start_handshake(&mut self, socket: TcpStream, address: SocketAddr, tls: ServerTls) {
         let task = self
             .handshakes
             .spawn(handshake(socket, address, tls, self.connections()));
-        self.handshake_order.push_back(task);
+        self.handshake_order.push_back((Instant::now(), task));
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use socket2::SockRef;
 use tokio::net::{TcpListener, ToSocketAddrs};
 use tokio::sync::watch;
 
@@ -14,12 +15,17 @@ use crate::error::Error;
 use crate::incoming::listener::{AllowCaller, Incoming, ServerTls};
 use crate::instance::address::advertised;
 use crate::instance::lifecycle::Instance;
+use crate::instance::readiness::ReadinessHandle;
 use crate::registration::{DRAIN_TIMEOUT, Protocol, RegistrationBuilder};
 use crate::tls;
 
 /// The default grace period. Together with the drain and the deregistration, it fits into the 30
 /// seconds that Kubernetes gives a Pod to stop.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The accept queue's length, which has to absorb a burst or a pause. The kernel caps it at
+/// `net.core.somaxconn`.
+const BACKLOG: i32 = 4_096;
 
 /// Settings of an [`Instance`]. Created by [`Client::instance`](crate::Client::instance).
 #[must_use = "call bind() to get the instance"]
@@ -34,7 +40,7 @@ pub struct InstanceBuilder {
     has_registration_settings: bool,
     serves_tls: Option<bool>,
     allow: Option<AllowCaller>,
-    warm_up: Option<BoxFuture<'static, ()>>,
+    readiness: Option<ReadinessHandle>,
     signal: Option<BoxFuture<'static, ()>>,
     drain_timeout: Duration,
     grace_period: Duration,
@@ -52,7 +58,7 @@ impl InstanceBuilder {
             has_registration_settings: false,
             serves_tls: None,
             allow: None,
-            warm_up: None,
+            readiness: None,
             signal: None,
             drain_timeout: DRAIN_TIMEOUT,
             grace_period: GRACE_PERIOD,
@@ -149,12 +155,11 @@ impl InstanceBuilder {
         self
     }
 
-    /// Runs `warm_up` beside the server, for example to fill a cache. Until it returns, the
-    /// instance is registered as STARTING and gets no calls. So the instance must
-    /// [`register`](Self::register) itself.
-    pub fn ready_after(mut self, warm_up: impl Future<Output = ()> + Send + 'static) -> Self {
-        self.warm_up = Some(Box::pin(warm_up));
-        self.registered_with(RegistrationBuilder::starting)
+    /// Lets the application decide when the instance receives traffic. By default, it's ready as
+    /// soon as it's serving.
+    pub fn readiness(mut self, handle: &ReadinessHandle) -> Self {
+        self.readiness = Some(handle.clone());
+        self
     }
 
     /// Stops the instance when `signal` returns, and not at SIGTERM or Ctrl-C. The crate then
@@ -185,7 +190,13 @@ impl InstanceBuilder {
     /// [`Error::Serve`]: the port cannot be opened. Also the errors of
     /// [`listener`](Self::listener).
     pub async fn bind(self, address: impl ToSocketAddrs + fmt::Debug) -> Result<Instance, Error> {
-        match TcpListener::bind(&address).await {
+        let bound = TcpListener::bind(&address).await.and_then(|listener| {
+            // Listening again only changes the backlog.
+            SockRef::from(&listener).listen(BACKLOG)?;
+            Ok(listener)
+        });
+
+        match bound {
             Ok(listener) => self.listener(listener),
             Err(error) => Err(Error::Serve(
                 format!("cannot bind {address:?}: {error}").into(),
@@ -222,12 +233,14 @@ impl InstanceBuilder {
                     .tls(tls.is_some())
                     .prepare()?,
             )
-        } else if self.warm_up.is_some() {
-            return Err(Error::invalid(
-                "InstanceBuilder::ready_after cannot hold calls back, because another program \
-                 registers this instance; warm up before bind()",
-            ));
         } else {
+            if self.readiness.is_some() {
+                tracing::warn!(
+                    service,
+                    "another process registers this instance, so its readiness handle only takes \
+                     effect through a readiness probe"
+                );
+            }
             if self.has_registration_settings {
                 tracing::warn!(
                     service,
@@ -244,7 +257,7 @@ impl InstanceBuilder {
             incoming: Incoming::new(listener, tls),
             registration,
             is_registered: watch::Sender::new(false),
-            warm_up: self.warm_up,
+            readiness: self.readiness.unwrap_or_else(ReadinessHandle::ready),
             signal: self.signal,
             drain_timeout: self.drain_timeout,
             grace_period: self.grace_period,

@@ -16,13 +16,11 @@ use tower::BoxError;
 
 use crate::error::Error;
 use crate::incoming::listener::Incoming;
+use crate::instance::readiness::ReadinessHandle;
+use crate::registration::Registration;
 use crate::registration::registered::NO_LIMIT;
-use crate::registration::{Readiness, Registration};
 use crate::registry::replicas::DEFAULT_DEADLINE;
 use crate::shutdown::shutdown_signal;
-
-/// The pause before the readiness is sent again.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The time that a drain gets beyond its limit, to return the callers that have not confirmed it.
 const DRAIN_MARGIN: Duration = Duration::from_millis(100);
@@ -41,7 +39,7 @@ pub struct Instance {
     pub(super) registration: Option<Registration>,
     /// Becomes `true` when the registry accepts the first registration.
     pub(super) is_registered: watch::Sender<bool>,
-    pub(super) warm_up: Option<BoxFuture<'static, ()>>,
+    pub(super) readiness: ReadinessHandle,
     /// The future that stops the instance. `None`: SIGTERM and Ctrl-C stop it.
     pub(super) signal: Option<BoxFuture<'static, ()>>,
     pub(super) drain_timeout: Duration,
@@ -70,7 +68,7 @@ impl Instance {
     /// [`serve`](Self::serve) registers in the background, so an open port does not mean that
     /// callers can find the instance. Await this future beside `serve`, for example to tell a
     /// process manager that the start is complete. It has no time limit, and does not wait for
-    /// [`ready_after`](crate::InstanceBuilder::ready_after).
+    /// [`readiness`](crate::InstanceBuilder::readiness).
     ///
     /// It ends with `false` if the instance ends without a registration. If the instance does not
     /// [`register`](crate::InstanceBuilder::register) itself, that is known at once.
@@ -166,7 +164,7 @@ impl Instance {
             let result = run_until_drained(
                 registration,
                 self.is_registered,
-                self.warm_up,
+                self.readiness,
                 stop,
                 self.drain_timeout,
             )
@@ -194,11 +192,11 @@ impl fmt::Debug for Instance {
     }
 }
 
-/// Registers the instance and warms it up. After `stop` or a teardown, it drains the instance.
+/// Registers the instance and reports its readiness, then drains it after `stop` or a teardown.
 async fn run_until_drained(
     registration: Option<&Registration>,
     is_registered: watch::Sender<bool>,
-    warm_up: Option<BoxFuture<'static, ()>>,
+    readiness: ReadinessHandle,
     stop: impl Future<Output = ()>,
     drain_timeout: Duration,
 ) -> Result<(), Error> {
@@ -207,13 +205,6 @@ async fn run_until_drained(
         return Ok(());
     };
 
-    let becoming_ready = async {
-        if let Some(warm_up) = warm_up {
-            warm_up.await;
-            set_ready(registration).await;
-        }
-        pending().await
-    };
     let registering = async {
         registration.register_within(NO_LIMIT).await?;
         is_registered.send_replace(true);
@@ -222,8 +213,10 @@ async fn run_until_drained(
 
     let mut registering = pin!(registering.fuse());
     tokio::select! {
+        // Readiness goes first, so that the initial registration already has the right status.
+        biased;
+        () = readiness.report(registration) => {}
         Err(refusal) = &mut registering => return Err(refusal),
-        () = becoming_ready => {}
         () = stop => tracing::info!("draining, because the instance was told to stop"),
         () = registration.shutdown_requested() => {
             tracing::info!("draining, because the group is torn down");
@@ -238,14 +231,6 @@ async fn run_until_drained(
         () = registering.then(|_| pending()) => {}
     }
     Ok(())
-}
-
-/// Returns when the registry has the new status, or when the next registration will have it.
-async fn set_ready(registration: &Registration) {
-    while let Err(error) = registration.set_readiness(Readiness::Ready).await {
-        tracing::warn!(%error, "the registry does not know that the instance is ready, trying again");
-        sleep(RETRY_PAUSE).await;
-    }
 }
 
 /// Waits until callers send no new calls. If that fails, they still notice that the server closes

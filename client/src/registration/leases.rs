@@ -113,6 +113,14 @@ impl Leases {
         Ok(())
     }
 
+    /// The number of this client's instances of a service.
+    pub(crate) fn count(&self, service: &str) -> usize {
+        self.lock()
+            .keys()
+            .filter(|key| key.service == service)
+            .count()
+    }
+
     /// Removes a lease, but not a newer lease with the same key.
     pub(crate) fn remove(&self, lease: &Arc<Lease>) {
         let mut leases = self.lock();

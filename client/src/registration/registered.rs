@@ -141,7 +141,7 @@ impl RegisteredInstance {
         let desired_status = status(&self.request());
         // A request to register cannot carry a reason, so that needs a request of its own.
         if desired_status != registered_status || !self.reason.lock().is_empty() {
-            self.set_status(desired_status, deadline).await?;
+            self.send_status(deadline).await?;
         }
         Ok(())
     }
@@ -183,16 +183,16 @@ impl RegisteredInstance {
         Ok(())
     }
 
-    /// Changes the status of the registered instance. Returns the revision, or `None` if the lease
-    /// is lost.
-    pub(crate) async fn set_status(
-        &self,
-        status: InstanceStatus,
-        deadline: Duration,
-    ) -> Result<Option<u64>, Error> {
+    /// Sends the desired status. Returns the revision, or `None` if the lease is lost.
+    pub(crate) async fn send_status(&self, deadline: Duration) -> Result<Option<u64>, Error> {
         let Some(lease) = self.lease.reference() else {
             return Ok(None);
         };
+
+        // The status is read after taking a sequence number, so that of two concurrent updates,
+        // the one with the higher number never carries an outdated status.
+        let sequence = self.status_sequence.fetch_add(1, Ordering::AcqRel) + 1;
+        let status = status(&self.request());
 
         let number = lease.lease;
         let request = wire::SetStatusRequest {
@@ -200,7 +200,7 @@ impl RegisteredInstance {
             status: status.into(),
             reason: self.reason.lock().clone(),
             cluster_id: self.client.leases().cluster(),
-            sequence: self.status_sequence.fetch_add(1, Ordering::Relaxed) + 1,
+            sequence,
         };
         let replicas = self.client.replicas();
         let changed = replicas.call("SetStatus", Retry::Idempotent, deadline, |channel| {

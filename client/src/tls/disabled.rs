@@ -20,6 +20,9 @@ pub(crate) enum Credentials {}
 #[derive(Debug)]
 pub(crate) struct InstanceTls;
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeError {}
+
 fn needs_feature(setting: &str) -> Error {
     Error::invalid(format!(
         "{setting} is set, but this program was built without TLS. Enable the feature \
@@ -32,6 +35,10 @@ pub(crate) fn load(_: &Path) -> Result<Credentials, Error> {
 }
 
 pub(crate) fn check_can_serve(credentials: &Credentials) -> Result<(), Error> {
+    match *credentials {}
+}
+
+pub(crate) fn service_identity(credentials: &Credentials, _: &str) -> String {
     match *credentials {}
 }
 
@@ -90,11 +97,11 @@ impl InstanceTls {
         _: &str,
         _: Option<&Arc<str>>,
         _: &str,
-    ) -> Result<ClientStream, String> {
+    ) -> Result<ClientStream, HandshakeError> {
         Ok(stream)
     }
 
-    pub(crate) async fn check_accepted(&self, _: &mut ClientStream) -> Result<(), String> {
+    pub(crate) async fn check_accepted(&self, _: &mut ClientStream) -> Result<(), HandshakeError> {
         Ok(())
     }
 }

@@ -16,9 +16,10 @@ use trimtab_tls::accept::{AcceptOptions, client_chain};
 use trimtab_tls::certificate::CertificateChain;
 pub(crate) use trimtab_tls::connect::{ClientStream, error_text};
 use trimtab_tls::credentials::GRACE_MAX;
+use trimtab_tls::roles::TRUST_DOMAIN;
 use trimtab_tls::{Expected, Identity, RoleMapping, connect};
 
-pub(crate) use self::instances::InstanceTls;
+pub(crate) use self::instances::{HandshakeError, InstanceTls};
 use crate::error::Error;
 use crate::tls::shared::{Accepted, ConnectError};
 
@@ -38,6 +39,13 @@ pub(crate) fn check_can_serve(credentials: &Credentials) -> Result<(), Error> {
         .current_for_server()
         .check_server_auth(credentials.directory())
         .map_err(Error::invalid)
+}
+
+/// The identity of a service in this process's trust domain.
+pub(crate) fn service_identity(credentials: &Credentials, service: &str) -> String {
+    let own = credentials.current();
+    let domain = own.identity().trust_domain().unwrap_or(TRUST_DOMAIN);
+    format!("spiffe://{domain}/service/{service}")
 }
 
 /// Refuses peers with these identities from now on, and no others.

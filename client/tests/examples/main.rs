@@ -3,6 +3,7 @@
 #![allow(
     clippy::expect_used,
     clippy::panic,
+    clippy::unwrap_used,
     clippy::print_stdout,
     reason = "a test fails by panicking, and so does what sets it up"
 )]
@@ -13,8 +14,10 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::process::{Process, Signal, example};
 
+mod ports;
 #[path = "../../examples/mid_tier/storefront/tests.rs"]
 mod storefront;
+mod traces;
 
 /// A running example. It is killed when this is dropped.
 struct Example(Process);
@@ -58,6 +61,17 @@ impl Example {
             assert!(!line.contains("failed"), "{line}");
         }
     }
+}
+
+async fn fetch(url: &str) -> reqwest::Result<String> {
+    let client = reqwest::Client::builder().no_proxy().build()?;
+    client
+        .get(url)
+        .send()
+        .await?
+        .error_for_status()?
+        .text()
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,8 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -14,12 +16,12 @@ use http::{HeaderMap, StatusCode};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use reqwest_middleware::{ClientWithMiddleware, RequestBuilder};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
-use trimtab_client::http_client::{HttpClient, RequestBuilder};
 use trimtab_client::incoming::Caller;
 use trimtab_client::sticky::StickyKey;
-use trimtab_client::{Client, Deadline, Error, Idempotent, PickInfo};
+use trimtab_client::{Client, Deadline, Error, Idempotent, PickInfo, RetryPolicy};
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
@@ -35,7 +37,7 @@ const URL: &str = "http://catalog.trimtab/";
 struct Catalog {
     registry: FakeRegistry,
     client: Client,
-    http: HttpClient,
+    http: ClientWithMiddleware,
     servers: Vec<Server>,
 }
 
@@ -123,7 +125,7 @@ async fn requests_follow_the_weights_and_their_sticky_keys() {
     assert!((9..=11).contains(&old), "{old}");
 
     for user in ["alice", "bob", "carol", "dave"] {
-        let request = || catalog.http.get(URL).extension(StickyKey::new(user));
+        let request = || catalog.http.get(URL).with_extension(StickyKey::new(user));
         let first = text(request()).await;
         for _ in 0..5 {
             assert_eq!(text(request()).await, first, "{user}");
@@ -172,7 +174,8 @@ async fn request_is_sent_again_only_where_that_is_safe() {
     let unavailable = Router::new().fallback(StatusCode::SERVICE_UNAVAILABLE);
     for (app, method, is_marked, attempts) in [
         (panics(), "POST", false, 1),
-        (panics(), "GET", false, 3),
+        (panics(), "GET", false, 2),
+        (panics(), "GET", true, 3),
         (unavailable.clone(), "GET", false, 1),
         (unavailable, "POST", true, 3),
     ] {
@@ -180,7 +183,7 @@ async fn request_is_sent_again_only_where_that_is_safe() {
             Catalog::start(&[("v1", app.route("/last", get(StatusCode::NOT_FOUND)))]).await;
         let mut request = catalog.http.request(method.parse().unwrap(), URL).body("x");
         if is_marked {
-            request = request.extension(Idempotent);
+            request = request.with_extension(Idempotent);
         }
         drop(request.send().await);
 
@@ -236,6 +239,11 @@ async fn settings_of_the_client_and_of_a_request_reach_the_instance() {
         r#""catalog.trimtab" "search" 2h [7]"#
     );
 
+    let error = http.get(format!("{URL}away")).send().await.unwrap_err();
+    assert!(matches!(error.into(), Error::Invalid(_)));
+
+    let http = catalog.client.http().follow_redirects(false);
+    let http = http.build_reqwest().unwrap();
     let response = http.get(format!("{URL}away")).send().await.unwrap();
     assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT);
 }
@@ -270,7 +278,7 @@ async fn call_without_time_left_is_not_blamed_on_an_instance() {
     let late = catalog
         .http
         .get(format!("{URL}hang"))
-        .extension(Deadline::after(Duration::ZERO));
+        .with_extension(Deadline::after(Duration::ZERO));
     assert!(late.send().await.unwrap_err().is_timeout());
 
     text(catalog.http.get(URL)).await;
@@ -284,7 +292,6 @@ async fn call_without_time_left_is_not_blamed_on_an_instance() {
 async fn what_cannot_take_effect_is_refused() {
     let Catalog { client, http, .. } = &Catalog::start(&[("v1", says("ok"))]).await;
     for (request, expected) in [
-        (http.get("http://localhost/"), "no service"),
         (http.get("https://catalog.trimtab/"), "write http://"),
         (http.get("http://catalog.trimtab:8080/"), "has a port"),
         (
@@ -292,8 +299,7 @@ async fn what_cannot_take_effect_is_refused() {
             "no service of this name",
         ),
         (
-            http.get(URL)
-                .map(|request| request.version(http::Version::HTTP_2)),
+            http.get(URL).version(http::Version::HTTP_2),
             "http2_prior_knowledge",
         ),
     ] {
@@ -313,7 +319,7 @@ async fn what_cannot_take_effect_is_refused() {
 }
 
 /// A client whose requests wait until an instance has registered.
-fn waiting_client(client: &Client) -> HttpClient {
+fn waiting_client(client: &Client) -> ClientWithMiddleware {
     let catalog = client
         .service("catalog")
         .wait_for_ready(true)
@@ -393,4 +399,73 @@ async fn axum_and_reqwest_verify_each_others_identity() {
         |message| message.contains("belongs to spiffe://trimtab/service/thief"),
     )
     .await;
+}
+
+#[tokio::test]
+async fn safe_method_retries_are_configurable() {
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&attempts);
+    let count = tower::util::MapRequestLayer::new(move |request: Request| {
+        counter.fetch_add(1, Ordering::SeqCst);
+        request
+    });
+    let Catalog { client, .. } = &Catalog::start(&[("v1", panics().layer(count))]).await;
+
+    for retries in [0, 2] {
+        let policy = RetryPolicy::default().safe_method_retries(retries);
+        let http = client
+            .http()
+            .service(client.service("catalog").retry(policy));
+        http.build_reqwest()
+            .unwrap()
+            .get(URL)
+            .send()
+            .await
+            .unwrap_err();
+        assert_eq!(attempts.swap(0, Ordering::SeqCst), 1 + retries);
+    }
+}
+
+#[tokio::test]
+async fn other_hosts_go_through_reqwest_with_its_own_default_headers() {
+    let echo = async |headers: HeaderMap| headers["from"].to_str().unwrap().to_owned();
+    let catalog = Catalog::start(&[("v1", Router::new().fallback(echo))]).await;
+    let from = |value: &str| {
+        let mut headers = HeaderMap::new();
+        headers.insert("from", value.parse().unwrap());
+        headers
+    };
+
+    let plain = reqwest::Client::builder().default_headers(from("reqwest"));
+    let trimtab = catalog.client.http().default_headers(from("trimtab"));
+    let http = reqwest_middleware::ClientBuilder::new(plain.no_proxy().build().unwrap())
+        .with(trimtab.build_middleware().unwrap())
+        .build();
+
+    let direct = format!("http://{}/", catalog.servers[0].address());
+    assert_eq!(text(http.get(direct)).await, "reqwest");
+    assert_eq!(text(http.get(URL)).await, "trimtab");
+    assert_eq!(text(http.get("http://catalog.trimtab./")).await, "trimtab");
+}
+
+#[tokio::test]
+async fn grpc_timeout_header_applies_to_trusted_requests() {
+    let hangs = Router::new().fallback(pending::<()>);
+    let Catalog { client, .. } = &Catalog::start(&[("v1", hangs)]).await;
+    let trusted = client.service("catalog").untrusted_requests(false);
+    let http = client.http().service(trusted).build_reqwest().unwrap();
+
+    let request = http.get(URL).header("grpc-timeout", "50m").send();
+    let result = timeout(WAIT_TIMEOUT, request).await.unwrap();
+    assert!(result.unwrap_err().is_timeout());
+}
+
+#[test]
+fn requests_fail_clearly_once_the_runtime_of_the_client_is_gone() {
+    let runtime = || tokio::runtime::Runtime::new().unwrap();
+    let client = runtime().block_on(async { Client::new(&unused_address().to_string()) });
+    let http = client.unwrap().http().build_reqwest().unwrap();
+
+    let error = runtime().block_on(http.get(URL).send()).unwrap_err();
+    assert!(matches!(error.into(), Error::RuntimeShutDown));
 }

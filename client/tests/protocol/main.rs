@@ -18,6 +18,7 @@ mod registry;
 mod reports;
 mod serving;
 mod slow_handshake;
+mod static_addresses;
 mod sticky;
 mod tls;
 mod untrusted;

@@ -6,17 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::extract::ConnectInfo;
 use axum::routing::any;
+use axum::serve::ListenerExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Barrier, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
-use trimtab_client::{Client, Error, InstanceBuilder};
+use trimtab_client::{Client, Error, InstanceBuilder, ReadinessHandle};
 use trimtab_testing::{Clients, FakeRegistry, InstanceStatus};
 use trimtab_tests::address::unused_address;
+use trimtab_tests::certificates::Certificates;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
+use trimtab_tls::Expected;
+use trimtab_tls::connect::handshake;
 
 /// An instance that serves an axum router, as the Rust page shows it.
 pub struct Running {
@@ -210,19 +215,127 @@ async fn only_the_refusal_of_the_first_registration_stops_the_instance() {
 }
 
 #[tokio::test]
-async fn warm_up_that_ends_without_the_registry_still_makes_the_instance_ready() {
+async fn readiness_survives_registry_outages_and_lost_leases() {
     let (mut registry, client) = start().await;
-    let (warm, warmed) = oneshot::channel();
-    let instance = prices(&client).ready_after(async { warmed.await.unwrap() });
-    let running = Running::start(instance, hello()).await;
-    until_status(&registry, InstanceStatus::Starting).await;
+    registry.renew_every(Duration::from_millis(20));
+    let readiness = ReadinessHandle::not_ready("warming up");
+    let mut running = Running::start(prices(&client).readiness(&readiness), hello()).await;
+    assert!(ended(&mut running.registered).await);
+    assert_eq!(status(&registry.clients()), Some(InstanceStatus::Starting));
 
     registry.stop().await;
-    warm.send(()).unwrap();
+    readiness.set_ready();
     running.assert_serves().await;
-
     registry.restart().await.unwrap();
     until_status(&registry, InstanceStatus::Ready).await;
+
+    registry.stop().await;
+    readiness.set_not_ready("no database");
+    drop(readiness);
+    registry.restart().await.unwrap();
+    until_status(&registry, InstanceStatus::Starting).await;
+
+    registry.expire("prices", "a");
+    let registered = registry.until("a new lease", |clients| status(clients).is_some());
+    assert_eq!(
+        status(&registered.await.unwrap()),
+        Some(InstanceStatus::Starting)
+    );
+}
+
+#[tokio::test]
+async fn unready_instance_keeps_serving_if_another_process_registers_it() {
+    let (_registry, client) = start().await;
+    let readiness = ReadinessHandle::not_ready("no database");
+    let instance = client.instance("prices").register(false);
+
+    let running = Running::start(instance.readiness(&readiness), hello()).await;
+    running.assert_serves().await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn traffic_fails_over_and_then_fails_as_all_instances_go_unready() {
+    let (registry, client) = start().await;
+    let http = client.http().build_reqwest().unwrap();
+    let get = async || -> Result<String, Error> {
+        Ok(http
+            .get("http://prices.trimtab/")
+            .send()
+            .await?
+            .text()
+            .await?)
+    };
+    let until_served_by = async |group: &str| {
+        eventually(group, &get, |text| text.as_deref().ok() == Some(group))
+            .await
+            .unwrap();
+    };
+
+    let [old, new] = [(); 2].map(|()| ReadinessHandle::ready());
+    let mut instances = Vec::new();
+    for (group, readiness) in [("v1", &old), ("v2", &new), ("v2", &new)] {
+        let instance = client.instance("prices").group(group).readiness(readiness);
+        let mut running = Running::start(instance, Router::new().fallback(group)).await;
+        assert!(ended(&mut running.registered).await);
+        instances.push(running);
+    }
+    let switched = registry.change("prices", |prices| prices.set_weights(&[("v2", 10_000)]));
+    switched.unwrap();
+    until_served_by("v2").await;
+
+    new.set_not_ready("no database");
+    until_served_by("v1").await;
+
+    old.set_not_ready("no database");
+    let error = eventually("an error", &get, Result::is_err).await;
+    assert!(
+        matches!(error, Err(Error::NoInstance { not_ready: 3, .. })),
+        "{error:?}"
+    );
+
+    new.set_ready();
+    until_served_by("v2").await;
+}
+
+#[tokio::test]
+async fn existing_axum_handlers_can_extract_the_peer_address() {
+    let (_registry, client) = start().await;
+    let peer = async |ConnectInfo(peer): ConnectInfo<SocketAddr>| peer.to_string();
+    let app = Router::new().fallback(peer);
+    let app = app.into_make_service_with_connect_info::<SocketAddr>();
+
+    let instance = prices(&client).shutdown_on(pending());
+    let instance = instance.bind(unused_address()).await.unwrap();
+    let mut stream = TcpStream::connect(instance.local_addr()).await.unwrap();
+    tokio::spawn(instance.serve(|incoming, _| axum::serve(incoming.tap_io(|_| {}), app)));
+
+    let address = stream.local_addr().unwrap().to_string();
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+    assert!(response(stream).await.ends_with(&address));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_handshakes_are_evicted_to_make_room() {
+    let certificates = Certificates::default();
+    let client = Client::builder().tls_dir(certificates.of("service/prices"));
+    let instance = client.build().unwrap().instance("prices");
+    let running = Running::start(instance.register(false).tls(true), hello()).await;
+
+    let mut stalled = Vec::new();
+    for _ in 0..257 {
+        stalled.push(TcpStream::connect(running.address).await.unwrap());
+    }
+
+    let socket = TcpStream::connect(running.address).await.unwrap();
+    let credentials = certificates.credentials("service/cart");
+    let config = credentials.current().client_config(Expected::HostName);
+    let handshake = handshake(socket, "localhost", config.unwrap());
+    // Without eviction, there would be no room until the 20-second handshake timeout.
+    timeout(Duration::from_secs(19), handshake)
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use trimtab_client::Client;
-use trimtab_client::http_client::HttpClient;
+use trimtab_client::http_client::ClientWithMiddleware;
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 
 use super::calls::{CALLS, runtime};
@@ -31,7 +31,7 @@ enum Caller {
         client: reqwest::Client,
         url: String,
     },
-    Trimtab(HttpClient),
+    Trimtab(ClientWithMiddleware),
 }
 
 #[derive(Deserialize, Serialize)]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use http::{request, response};
 
 use crate::balance::endpoint_stats::{ConnectionState, EndpointStats};
-use crate::load_report::{GroupLoad, OpenCall};
+use crate::load_report::{GroupLoad, OpenCall, Upload};
 use crate::metrics::CallCounters;
 use crate::outcome::Outcome;
 use crate::sticky::Bucket;
@@ -88,6 +88,11 @@ impl<C: Connection> Endpoint<C> {
         self.connection.stats()
     }
 
+    /// Whether the instance is registered as not ready.
+    pub fn is_starting(&self) -> bool {
+        self.status == InstanceStatus::Starting
+    }
+
     /// Whether outlier detection has ejected the endpoint.
     pub fn is_ejected(&self) -> bool {
         self.stats().outliers.is_ejected()
@@ -105,6 +110,11 @@ impl<C: Connection> Endpoint<C> {
         self.stats().call_started();
         self.group_load
             .call_started(&self.id, request, bucket, follows_weights, now)
+    }
+
+    /// Links an attempt to its streamed body, so the endpoint isn't blamed for the body's problems.
+    pub fn track_upload(&self, call: &mut OpenCall, upload: Arc<Upload>) {
+        self.group_load.track_upload(call, upload);
     }
 
     /// Records that an attempt is retried after it has already ended as a failure.
@@ -140,6 +150,7 @@ impl<C: Connection> Endpoint<C> {
     /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) soon.
     #[must_use = "the endpoint may have to be ejected"]
     pub fn call_ended(&self, call: &OpenCall, outcome: Outcome, now: Instant) -> bool {
+        let outcome = call.attribute(outcome, now);
         let stats = self.stats();
         stats.call_ended();
         self.group_load.call_ended(&self.id, call, outcome, now);

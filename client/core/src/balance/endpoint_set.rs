@@ -294,7 +294,7 @@ impl<C: Connection> EndpointSet<C> {
             match (instance.status, state) {
                 (
                     InstanceStatus::Ready | InstanceStatus::Suspect | InstanceStatus::Retained,
-                    Some(ConnectionState::Disconnected),
+                    Some(ConnectionState::Reconnecting | ConnectionState::Disconnected),
                 )
                 | (InstanceStatus::Draining, _) => Health::NotConnected,
                 (InstanceStatus::Ready, _) => Health::Alive,

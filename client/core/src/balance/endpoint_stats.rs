@@ -14,11 +14,15 @@ use crate::balance::outlier_counters::OutlierCounters;
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum ConnectionState {
-    /// The first attempt to connect has not ended.
+    /// Opening the first connection, or replacing one that the server closed gracefully. The
+    /// instance's group keeps its traffic in the meantime.
     Connecting,
-    /// The connection takes calls.
+    /// Ready for requests.
     Connected,
-    /// The connection broke, or the last attempt to connect failed.
+    /// Unreachable, but likely to recover. Traffic fails over, and requests that have nowhere else
+    /// to go wait for it.
+    Reconnecting,
+    /// Unreachable, and not worth waiting for. Attempts continue with a backoff.
     Disconnected,
 }
 
@@ -35,12 +39,24 @@ pub struct EndpointStats {
 
 const CONNECTING: u8 = ConnectionState::Connecting as u8;
 const CONNECTED: u8 = ConnectionState::Connected as u8;
+const RECONNECTING: u8 = ConnectionState::Reconnecting as u8;
+
+impl ConnectionState {
+    /// Whether the instance counts toward its group's capacity.
+    pub(crate) fn is_reachable(self) -> bool {
+        match self {
+            Self::Connecting | Self::Connected => true,
+            Self::Reconnecting | Self::Disconnected => false,
+        }
+    }
+}
 
 impl fmt::Display for ConnectionState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Connecting => "connecting",
             Self::Connected => "connected",
+            Self::Reconnecting => "reconnecting",
             Self::Disconnected => "disconnected",
         })
     }
@@ -68,6 +84,7 @@ impl EndpointStats {
         match self.state.load(Ordering::Acquire) {
             CONNECTING => ConnectionState::Connecting,
             CONNECTED => ConnectionState::Connected,
+            RECONNECTING => ConnectionState::Reconnecting,
             _ => ConnectionState::Disconnected,
         }
     }
@@ -75,10 +92,10 @@ impl EndpointStats {
     /// Sets the state of the connection. A new connection may lead to another process, so it resets
     /// the latency.
     pub fn set_state(&self, state: ConnectionState) {
-        match state {
-            ConnectionState::Connecting => {}
-            ConnectionState::Connected => self.latency.reset(),
-            ConnectionState::Disconnected => self.is_verified.store(false, Ordering::Release),
+        if state == ConnectionState::Connected {
+            self.latency.reset();
+        } else {
+            self.is_verified.store(false, Ordering::Release);
         }
         self.state.store(state as u8, Ordering::Release);
     }
@@ -108,7 +125,7 @@ impl EndpointStats {
     /// Records that the instance is in a view. `by_registry` is false if the view is from the disk
     /// cache.
     pub(crate) fn set_listed(&self, by_registry: bool) {
-        let is_verified = by_registry && self.state() != ConnectionState::Disconnected;
+        let is_verified = by_registry && self.state().is_reachable();
         self.is_verified.store(is_verified, Ordering::Release);
     }
 

@@ -130,20 +130,32 @@ impl Fallback {
     }
 }
 
-fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> FallbackLevel {
+/// The levels that a policy allows, in order of preference.
+fn levels(policy: FallbackPolicy) -> &'static [FallbackLevel] {
     use FallbackLevel::{Dark, Remote, Retiring, Standby, Weighted};
-    let levels: &[FallbackLevel] = match policy {
+    match policy {
         FallbackPolicy::None => &[Weighted],
         FallbackPolicy::Standby => &[Weighted, Standby, Retiring, Remote],
         FallbackPolicy::Dark => &[Weighted, Standby, Dark, Retiring, Remote],
-    };
+    }
+}
 
+/// Whether an endpoint that's allowed to receive traffic is connected, or may be soon.
+pub(crate) fn is_worth_waiting<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> bool {
+    groups
+        .iter()
+        .filter(|group| levels(policy).contains(&group.level()))
+        .flat_map(|group| &group.candidates)
+        .any(|candidate| candidate.state != ConnectionState::Disconnected)
+}
+
+fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> FallbackLevel {
     let is_reachable = |level: &FallbackLevel| {
         groups
             .iter()
             .any(|group| group.level() == *level && group.is_reachable())
     };
-    levels
+    levels(policy)
         .iter()
         .copied()
         .find(is_reachable)
@@ -153,13 +165,12 @@ fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Fall
 // === impl CandidateGroup ===
 
 impl<T> CandidateGroup<T> {
-    /// Whether an endpoint is connected, or is being connected for the first time. A first attempt
-    /// counts, because the group that connects first would otherwise take the calls of all groups.
-    /// Such an attempt is short.
+    /// Whether an endpoint is connected or connecting. Connecting is brief, and counts because the
+    /// first group to connect would otherwise receive all traffic.
     pub(crate) fn is_reachable(&self) -> bool {
         self.candidates
             .iter()
-            .any(|candidate| candidate.state != ConnectionState::Disconnected)
+            .any(|candidate| candidate.state.is_reachable())
     }
 
     pub(crate) fn level(&self) -> FallbackLevel {
@@ -210,11 +221,11 @@ impl<T> CandidateGroup<T> {
             .collect()
     }
 
-    /// The capacity of the endpoints that are connected, or are being connected for the first time.
+    /// The capacity of the endpoints that are connected or connecting.
     fn capacity(&self) -> u64 {
         self.candidates
             .iter()
-            .filter(|candidate| candidate.state != ConnectionState::Disconnected)
+            .filter(|candidate| candidate.state.is_reachable())
             .map(|candidate| u64::from(candidate.capacity))
             .sum()
     }

@@ -11,7 +11,9 @@ use rand::{Rng, RngExt};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::balance::endpoint_group::{EndpointGroup, Locality};
-use crate::balance::fallback::{CandidateGroup, Fallback, FallbackLevel, weights_by_capacity};
+use crate::balance::fallback::{
+    CandidateGroup, Fallback, FallbackLevel, is_worth_waiting, weights_by_capacity,
+};
 use crate::balance::hash_buckets::{HashBuckets, rank};
 use crate::balance::picker_config::PickerConfig;
 use crate::balance::picker_state::PickerState;
@@ -29,6 +31,7 @@ pub struct Picker<T> {
     round_robin: Option<Arc<WeightedRoundRobin>>,
     buckets: HashBuckets,
     fallback: Fallback,
+    is_worth_waiting: bool,
     /// Counts the calls that the weights give to unreachable groups. `None` while all groups with
     /// weight can be reached.
     unreachable: Option<UnreachableCounter>,
@@ -60,6 +63,7 @@ impl<T> Default for Picker<T> {
             round_robin: None,
             buckets: HashBuckets::default(),
             fallback: Fallback::default(),
+            is_worth_waiting: true,
             unreachable: None,
             rule_groups: Box::default(),
             source: PickerSource::default(),
@@ -77,6 +81,8 @@ impl<T> Picker<T> {
         rng: &mut impl Rng,
     ) -> Self {
         let fallback = Fallback::new(&groups, config.fallback);
+        let is_worth_waiting = is_worth_waiting(&groups, config.fallback);
+
         // Groups that cannot be reached stay in this list. They keep their intervals of buckets, so
         // that the sticky calls of the other groups do not move.
         let route: Vec<BucketOwner> = groups
@@ -126,6 +132,7 @@ impl<T> Picker<T> {
             round_robin: Some(round_robin),
             buckets,
             fallback,
+            is_worth_waiting,
             unreachable: None,
             rule_groups: Box::default(),
             source: PickerSource::default(),
@@ -220,6 +227,12 @@ impl<T> Picker<T> {
     /// Which kind of groups takes calls.
     pub fn fallback_level(&self) -> FallbackLevel {
         self.fallback.level
+    }
+
+    /// Whether a request that finds no endpoint should wait rather than fail: there's no view yet,
+    /// a connection is being opened, or all streams are in use.
+    pub fn is_worth_waiting(&self) -> bool {
+        self.is_worth_waiting
     }
 
     /// All endpoints that this process connects to.

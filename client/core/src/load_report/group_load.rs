@@ -13,6 +13,7 @@ use trimtab_proto::v1::{MethodCalls, ResponseSamples};
 
 use crate::load_report::methods::{Key, Methods};
 use crate::load_report::samples::{Sample, Sampling};
+use crate::load_report::upload::Upload;
 use crate::load_report::waits::{Baseline, Waiting, Waits};
 use crate::metrics::GroupMetrics;
 use crate::outcome::Outcome;
@@ -105,6 +106,7 @@ pub struct OpenCall {
     key: Key,
     phase: Phase,
     sample: Option<Box<Sample>>,
+    upload: Option<Arc<Upload>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -157,6 +159,7 @@ impl GroupLoad {
                 started,
                 instance,
                 key,
+                upload: None,
             }))
         } else {
             Phase::Fallback
@@ -171,7 +174,15 @@ impl GroupLoad {
             key,
             phase,
             sample: None,
+            upload: None,
         }
+    }
+
+    pub(crate) fn track_upload(&self, call: &mut OpenCall, upload: Arc<Upload>) {
+        if let Phase::Waiting(key) = call.phase {
+            self.state().waits.track_upload(key, Arc::clone(&upload));
+        }
+        call.upload = Some(upload);
     }
 
     pub(crate) fn response_started(&self, instance: &str, call: &mut OpenCall, now: Instant) {
@@ -407,6 +418,35 @@ impl OpenCall {
         }
     }
 
+    /// Replaces a bad outcome with [`Outcome::UploadFailed`] if the request body caused it.
+    pub(crate) fn attribute(&self, outcome: Outcome, now: Instant) -> Outcome {
+        let Some(upload) = &self.upload else {
+            return outcome;
+        };
+
+        let is_explained = match outcome {
+            Outcome::Success | Outcome::NotSent | Outcome::UploadFailed => false,
+            // Closing a stream that's had its response is routine.
+            Outcome::Cancelled if self.latency.is_some() => false,
+            Outcome::Cancelled | Outcome::Abandoned | Outcome::Overtaken => {
+                upload.explains_delay(self.started, now)
+            }
+            Outcome::Failure if self.status == Status::TIMEOUT => {
+                upload.explains_delay(self.started, now)
+            }
+            Outcome::Failure
+            | Outcome::ClientError
+            | Outcome::Reset
+            | Outcome::ConnectionLost
+            | Outcome::Overloaded => upload.explains_error(now),
+        };
+        if is_explained {
+            Outcome::UploadFailed
+        } else {
+            outcome
+        }
+    }
+
     /// The status under which the call is counted. `None` if the call was not sent, or was given up
     /// without a response.
     fn final_status(&self, outcome: Outcome) -> Option<Status> {
@@ -420,6 +460,7 @@ impl OpenCall {
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost | Outcome::Overloaded => {
                 self.failure_status(outcome)
             }
+            Outcome::UploadFailed => Status::CANCELLED,
             // In the remaining cases, the call was not sent or the caller gave it up.
             _ if !has_response => return None,
             _ if self.status == Status::OK => Status::STREAM_CLOSED,

@@ -11,6 +11,7 @@ use slab::Slab;
 use trimtab_proto::latency::Latencies;
 
 use crate::load_report::methods::Key;
+use crate::load_report::upload::Upload;
 
 /// A wait is far longer than usual if it is this many times as long.
 const FAR: u32 = 4;
@@ -54,6 +55,7 @@ pub(super) struct Waiting {
     pub(super) started: Instant,
     pub(super) instance: Arc<str>,
     pub(super) key: Key,
+    pub(super) upload: Option<Arc<Upload>>,
 }
 
 #[derive(Debug, Default)]
@@ -91,6 +93,12 @@ impl Waits {
     /// Adds a call. Returns its key for [`Waits::remove`].
     pub(super) fn insert(&mut self, call: Waiting) -> usize {
         self.waiting.insert(Some(call))
+    }
+
+    pub(super) fn track_upload(&mut self, key: usize, upload: Arc<Upload>) {
+        if let Some(Some(call)) = self.waiting.get_mut(key) {
+            call.upload = Some(upload);
+        }
     }
 
     /// Removes a call. Returns `false` if [`Waits::take_hanging`] has already returned the call.
@@ -168,7 +176,11 @@ impl Waits {
         });
         let time_limit = HANG_LIMIT_MIN.max(longest * FAR);
 
-        let hangs = |call: &mut Waiting| now.saturating_duration_since(call.started) >= time_limit;
+        let hangs = |call: &mut Waiting| {
+            let upload = call.upload.as_ref();
+            now.saturating_duration_since(call.started) >= time_limit
+                && !upload.is_some_and(|upload| upload.explains_delay(call.started, now))
+        };
         self.waiting
             .iter_mut()
             .filter_map(|(_, call)| call.take_if(hangs))

@@ -51,6 +51,8 @@ pub enum Source {
         /// The cluster that sent the view to that process.
         cluster: u64,
     },
+    /// From the client's static addresses.
+    Static,
 }
 
 /// The watched services of one process. They outlive the streams on which they are watched.
@@ -128,13 +130,17 @@ impl Source {
     pub fn cluster(self) -> u64 {
         match self {
             Self::Registry { cluster } | Self::Disk { cluster } => cluster,
+            Self::Static => 0,
         }
     }
 }
 
 /// Checks the registry's rule for service names. For an invalid name, the registry would end the
 /// stream of all services.
-fn check_name(service: &str) -> Result<(), Error> {
+///
+/// # Errors
+/// [`Error::Invalid`], with the name and the rule.
+pub fn check_name(service: &str) -> Result<(), Error> {
     let is_allowed = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = service.as_bytes();

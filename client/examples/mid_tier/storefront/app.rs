@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{HeaderName, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::{TryFutureExt, TryStreamExt};
+use opentelemetry_http::HeaderInjector;
+use reqwest_middleware::{ClientBuilder, ClientWithMiddleware};
+use reqwest_tracing::TracingMiddleware;
 use serde::Serialize;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
-use trimtab_client::http_client::HttpClient;
-use trimtab_client::propagation::PropagateLayer;
+use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use trimtab_client::{Balancer, Client, Deadline, Error};
 use trimtab_proto::demo::v1::inventory_client::InventoryClient;
 use trimtab_proto::demo::v1::{GetUnitsRequest, WatchUnitsRequest};
@@ -22,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 struct Dependencies {
     inventory: InventoryClient<Balancer>,
-    http: HttpClient,
+    http: ClientWithMiddleware,
 }
 
 #[derive(Serialize)]
@@ -33,15 +36,14 @@ struct Item {
 
 pub(crate) fn router(client: &Client) -> Result<Router, Error> {
     let inventory = InventoryClient::new(client.service("inventory").connect_lazy()?);
-    let http = client.http().build_reqwest()?;
+    let http = ClientBuilder::new(reqwest::Client::new())
+        .with(TracingMiddleware::default())
+        .with(client.http().build_middleware()?)
+        .build();
 
     Ok(Router::new()
         .route("/items/{id}", get(item))
         .route("/items/{id}/units", get(watch_units))
-        // Each call that a handler makes gets this header of its request.
-        .layer(PropagateLayer::new([HeaderName::from_static(
-            "traceparent",
-        )]))
         .with_state(Dependencies { inventory, http }))
 }
 
@@ -59,19 +61,24 @@ async fn item(
     Ok(Json(Item { units, cents }))
 }
 
+#[tracing::instrument(skip_all, fields(otel.kind = "client"))]
 async fn units(
     inventory: &mut InventoryClient<Balancer>,
     item_id: u64,
     deadline: Deadline,
 ) -> Result<u64, Status> {
-    let mut request = tonic::Request::new(GetUnitsRequest { item_id });
+    let mut request = traced(GetUnitsRequest { item_id });
     request.extensions_mut().insert(deadline);
     Ok(inventory.get_units(request).await?.into_inner().units)
 }
 
-async fn cents(http: &HttpClient, item_id: u64, deadline: Deadline) -> Result<u64, Error> {
+async fn cents(
+    http: &ClientWithMiddleware,
+    item_id: u64,
+    deadline: Deadline,
+) -> Result<u64, Error> {
     let url = format!("http://prices.trimtab/items/{item_id}");
-    let response = http.get(url).extension(deadline).send().await?;
+    let response = http.get(url).with_extension(deadline).send().await?;
     Ok(response.error_for_status()?.json().await?)
 }
 
@@ -81,7 +88,7 @@ async fn watch_units(
     State(mut dependencies): State<Dependencies>,
     Path(item_id): Path<u64>,
 ) -> Result<Body, StatusCode> {
-    let request = WatchUnitsRequest { item_id };
+    let request = traced(WatchUnitsRequest { item_id });
     let updates = dependencies
         .inventory
         .watch_units(request)
@@ -91,6 +98,19 @@ async fn watch_units(
         .into_inner()
         .map_ok(|update| format!("{}\n", update.units));
     Ok(Body::from_stream(lines))
+}
+
+/// Creates a gRPC request that continues the current trace.
+fn traced<T>(message: T) -> tonic::Request<T> {
+    let context = tracing::Span::current().context();
+    let mut headers = HeaderMap::new();
+    opentelemetry::global::get_text_map_propagator(|propagator| {
+        propagator.inject_context(&context, &mut HeaderInjector(&mut headers));
+    });
+
+    let mut request = tonic::Request::new(message);
+    *request.metadata_mut() = MetadataMap::from_headers(headers);
+    request
 }
 
 fn failed(error: impl Into<Status>) -> StatusCode {

@@ -6,14 +6,16 @@
 use trimtab_client::Client;
 
 mod app;
+#[path = "../telemetry.rs"]
+mod telemetry;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt::init();
+    telemetry::init("storefront");
     let address = std::env::args().nth(1).unwrap_or("127.0.0.1:0".into());
 
     let client = Client::from_env()?;
-    let app = app::router(&client)?;
+    let app = app::router(&client)?.layer(axum::middleware::from_fn(telemetry::trace));
 
     let instance = client.instance("storefront").bind(address).await?;
     instance

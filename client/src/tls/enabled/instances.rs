@@ -1,11 +1,13 @@
 //! TLS connections to instances.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::either::Either;
+use tower::BoxError;
 use trimtab_tls::connect::{ClientStream, ConnectError, first_data, handshake};
 use trimtab_tls::{CaFile, Credentials, Expected};
 
@@ -26,6 +28,21 @@ pub(crate) struct InstanceTls {
     own_ca: Option<(CaFile, String)>,
     /// If set, all instances serve TLS and prove this identity.
     identity: Option<Arc<str>>,
+}
+
+/// Why the TLS handshake with an instance failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    #[error(transparent)]
+    Config(BoxError),
+    #[error(transparent)]
+    Failed(ConnectError),
+    #[error("{error} (CA: {})", ca.display())]
+    FailedWithCa { error: ConnectError, ca: PathBuf },
+    #[error(
+        "the instance closed the connection after the TLS handshake; it may not allow this caller"
+    )]
+    Closed,
 }
 
 impl InstanceTls {
@@ -86,16 +103,13 @@ impl InstanceTls {
 
     /// Starts TLS on a connection, if it applies to the instance. `host` is the host of its
     /// address, and `protocol` is the name for ALPN.
-    ///
-    /// # Errors
-    /// The reason why the instance must get no calls.
     pub(crate) async fn secure(
         &self,
         stream: TcpStream,
         host: &str,
         identity: Option<&Arc<str>>,
         protocol: &str,
-    ) -> Result<ClientStream, String> {
+    ) -> Result<ClientStream, HandshakeError> {
         let identity = self.identity.as_ref().or(identity);
         let (host, config) = match (&self.own_ca, identity, &self.credentials) {
             (Some((file, name)), ..) => (&**name, file.client_config()),
@@ -105,36 +119,39 @@ impl InstanceTls {
             }
             _ => return Ok(Either::Right(stream)),
         };
-        let mut config = config.map_err(|error| error.to_string())?;
+        let mut config = config.map_err(|error| HandshakeError::Config(error.into()))?;
         config.alpn_protocols = vec![protocol.into()];
 
         match handshake(stream, host, config).await {
             Ok(stream) => Ok(Either::Left(stream)),
-            Err(error) => Err(self.describe(&error)),
+            Err(error) => Err(self.failed(error)),
         }
     }
 
     /// Waits a moment for a refusal. In TLS 1.3, a server refuses the certificate of a client only
     /// after the client has completed its handshake.
-    pub(crate) async fn check_accepted(&self, stream: &mut ClientStream) -> Result<(), String> {
+    pub(crate) async fn check_accepted(
+        &self,
+        stream: &mut ClientStream,
+    ) -> Result<(), HandshakeError> {
         let Either::Left(stream) = stream else {
             return Ok(());
         };
         match timeout(FIRST_DATA_TIMEOUT, first_data(stream)).await {
-            Ok(Err(ConnectError::Io(_))) => Err(
-                "the instance closed the connection after the TLS handshake; it may not allow this caller"
-                    .to_owned(),
-            ),
-            Ok(Err(error)) => Err(self.describe(&error)),
+            Ok(Err(ConnectError::Io(_))) => Err(HandshakeError::Closed),
+            Ok(Err(error)) => Err(self.failed(error)),
             // Silence is no refusal, because some servers wait for the client to speak first.
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }
 
-    fn describe(&self, error: &ConnectError) -> String {
+    fn failed(&self, error: ConnectError) -> HandshakeError {
         match &self.own_ca {
-            Some((file, _)) => format!("{error} (CA: {})", file.path().display()),
-            None => error.to_string(),
+            Some((file, _)) => HandshakeError::FailedWithCa {
+                error,
+                ca: file.path().to_owned(),
+            },
+            None => HandshakeError::Failed(error),
         }
     }
 }

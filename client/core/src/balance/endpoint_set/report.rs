@@ -54,7 +54,9 @@ impl<C: Connection> EndpointSet<C> {
             match endpoint.connection.state() {
                 ConnectionState::Connected => counts.connected += 1,
                 ConnectionState::Connecting => counts.connecting += 1,
-                ConnectionState::Disconnected => counts.disconnected += 1,
+                ConnectionState::Reconnecting | ConnectionState::Disconnected => {
+                    counts.disconnected += 1
+                }
             }
             counts.ejected += usize::from(endpoint.is_ejected());
         }

@@ -274,7 +274,7 @@ fn replaces(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool 
                 update.revision > view.revision()
                     || (update.revision == view.revision() && update.checksum != *checksum)
             }
-            Source::Disk { .. } => update.revision >= view.revision(),
+            Source::Disk { .. } | Source::Static => update.revision >= view.revision(),
         },
     }
 }

@@ -1,0 +1,86 @@
+//! Tells whether a request was held up by its own body rather than by the instance.
+//!
+//! A proxy streams request bodies from end users, who can stall or abort them at will. If that
+//! counted as an error, anyone could get healthy instances ejected and a release rolled back.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// No server gives up on a body this quickly, so an earlier error has some other cause.
+const SERVER_PATIENCE_MIN: Duration = Duration::from_secs(1);
+
+/// The progress of a streamed request body.
+#[derive(Debug, Default)]
+pub struct Upload(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The total length of all stalls, except the current one.
+    stalled: Duration,
+    stalled_since: Option<Instant>,
+    has_failed: bool,
+}
+
+impl Upload {
+    /// Records that the connection is ready for more data, but the body has none.
+    pub fn stall(&self, now: Instant) {
+        self.state().stalled_since.get_or_insert(now);
+    }
+
+    /// Records that the body produced data or completed.
+    pub fn resume(&self, now: Instant) {
+        let mut state = self.state();
+        state.stalled = state.total_stall(now);
+        state.stalled_since = None;
+    }
+
+    /// Records that the body returned an error.
+    pub fn fail(&self) {
+        self.state().has_failed = true;
+    }
+
+    /// Whether the body failed, or the request has spent most of its time waiting for it.
+    pub(super) fn explains_delay(&self, started: Instant, now: Instant) -> bool {
+        let state = self.state();
+        state.has_failed || state.total_stall(now) * 2 > now.saturating_duration_since(started)
+    }
+
+    /// Whether the body failed, or the server may have given up waiting for the rest of it.
+    pub(super) fn explains_error(&self, now: Instant) -> bool {
+        let state = self.state();
+        let is_overdue =
+            state.stalled_since.is_some() && state.total_stall(now) >= SERVER_PATIENCE_MIN;
+        state.has_failed || is_overdue
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn total_stall(&self, now: Instant) -> Duration {
+        self.stalled + now.saturating_duration_since(self.stalled_since.unwrap_or(now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instance_is_only_excused_while_the_upload_accounts_for_the_problem() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let upload = Upload::default();
+
+        upload.stall(start);
+        assert!(!upload.explains_error(at(10)));
+        assert!(upload.explains_error(at(3_000)));
+
+        upload.resume(at(3_000));
+        assert!(!upload.explains_error(at(3_010)));
+        assert!(upload.explains_delay(start, at(3_010)));
+        assert!(!upload.explains_delay(start, at(7_000)));
+    }
+}

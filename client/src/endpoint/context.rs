@@ -1,0 +1,71 @@
+//! The settings and limits that all connections to a service share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore};
+
+use crate::endpoint::error::ConnectError;
+use crate::endpoint::open_connections::{CONNECTIONS_MAX, ClosedEndpoints};
+use crate::tls::InstanceTls;
+
+/// The maximum number of concurrent connection attempts.
+const ATTEMPTS_MAX: usize = 256;
+
+/// The maximum number of concurrent DNS lookups. Each occupies a thread in Tokio's blocking pool,
+/// which connections to the registry need too.
+const LOOKUPS_MAX: usize = 32;
+
+/// How requests reach an endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Protocol {
+    /// Connections are opened in advance.
+    Http2 {
+        /// The ping interval, if pings are enabled.
+        keepalive: Option<Duration>,
+    },
+    /// Connections are opened on demand. An endpoint counts as connected from a successful probe
+    /// until a request fails to connect.
+    Http1 { tcp_user_timeout: Option<Duration> },
+    /// The application has its own connections, and this crate only probes the endpoint.
+    Tcp,
+}
+
+#[derive(Debug)]
+pub(crate) struct ConnectionContext {
+    pub(crate) protocol: Protocol,
+    pub(crate) tls: InstanceTls,
+    /// The client's runtime. Connections are shared, so their sockets and tasks mustn't depend on
+    /// the runtime of whichever request happened to open them.
+    pub(crate) runtime: Handle,
+    /// Notified when a subchannel changes state.
+    pub(crate) changed: Notify,
+    /// Notified when a saturated endpoint has a free stream again.
+    pub(crate) stream_freed: Arc<Notify>,
+    /// Notified when an endpoint reaches its limit of consecutive failures.
+    pub(crate) suspicion: Notify,
+    /// The address and cause of the last connection failure, for error messages.
+    pub(crate) last_error: Mutex<Option<(Arc<str>, ConnectError)>>,
+    pub(crate) attempts: Semaphore,
+    pub(crate) lookups: Arc<Semaphore>,
+    pub(crate) closed: ClosedEndpoints,
+}
+
+impl ConnectionContext {
+    pub(crate) fn new(protocol: Protocol, tls: InstanceTls, runtime: Handle) -> Self {
+        Self {
+            protocol,
+            tls,
+            runtime,
+            changed: Notify::new(),
+            stream_freed: Arc::default(),
+            suspicion: Notify::new(),
+            last_error: Mutex::new(None),
+            attempts: Semaphore::new(ATTEMPTS_MAX),
+            lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
+            closed: ClosedEndpoints::new(*CONNECTIONS_MAX),
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Why a connection to an instance couldn't be opened, or was lost.
+
+use std::error::Error as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tower::BoxError;
+
+use crate::error::with_causes;
+use crate::registry::failed_attempt::needs_tls;
+use crate::tls::HandshakeError;
+
+/// A connection couldn't be opened, so nothing was sent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("the address is not host:port")]
+    InvalidAddress,
+    /// DNS or TCP failed. hyper-util doesn't export the type.
+    #[error("{}", with_causes(&**.0))]
+    Tcp(BoxError),
+    #[error("no connection within {0:.1?}")]
+    Timeout(Duration),
+    #[error(transparent)]
+    Tls(#[from] HandshakeError),
+    #[error(transparent)]
+    Lost(#[from] Loss),
+    #[error("this process has too many open connections; raise its file limit (ulimit -n)")]
+    FileLimit,
+    #[error("the instance was removed or became unreachable")]
+    Withdrawn,
+}
+
+/// Why a connection no longer accepts requests.
+#[derive(Clone, Debug, Default, thiserror::Error)]
+pub(crate) enum Loss {
+    #[default]
+    #[error("the instance closed the connection")]
+    Closed,
+    #[error("the connection broke: {}", with_causes(&**.0))]
+    Broken(Arc<hyper::Error>),
+    #[error("the instance needs TLS; set TRIMTAB_TLS or ClientBuilder::tls_dir")]
+    TlsRequired,
+    #[error("the instance hangs: it responds to neither requests nor new connections")]
+    Hung,
+    #[error("a request could not connect to it")]
+    Unreachable,
+    #[error("too many removed instances still have requests in flight")]
+    Evicted,
+    #[error("the instance's identity was revoked")]
+    Revoked,
+}
+
+impl Loss {
+    /// Converts the result of hyper's connection future.
+    pub(crate) fn from_result(result: hyper::Result<()>) -> Self {
+        result.map_or_else(Self::from, |()| Self::Closed)
+    }
+}
+
+impl From<hyper::Error> for Loss {
+    fn from(error: hyper::Error) -> Self {
+        if error.source().is_some_and(needs_tls) {
+            Self::TlsRequired
+        } else {
+            Self::Broken(Arc::new(error))
+        }
+    }
+}

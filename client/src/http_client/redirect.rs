@@ -1,0 +1,74 @@
+//! Follows redirects within a service.
+
+use http::uri::Scheme;
+use http::{Request, Uri};
+use reqwest::Body;
+use tower_http::follow_redirect::policy::{Action, Attempt, Policy};
+
+use crate::error::Error;
+
+/// The same limit as reqwest's.
+const REDIRECTS_MAX: usize = 10;
+
+/// A redirect to another host is an error. Following it could leak credentials, and returning it
+/// would pass `error_for_status` although the request was never processed.
+#[derive(Clone)]
+pub(super) struct WithinService {
+    is_enabled: bool,
+    followed: usize,
+}
+
+impl WithinService {
+    pub(super) fn new(is_enabled: bool) -> Self {
+        Self {
+            is_enabled,
+            followed: 0,
+        }
+    }
+}
+
+impl Policy<Body, Error> for WithinService {
+    fn redirect(&mut self, attempt: &Attempt<'_>) -> Result<Action, Error> {
+        if !self.is_enabled {
+            return Ok(Action::Stop);
+        }
+
+        let from = attempt.previous().host().unwrap_or_default();
+        let to = attempt.location().host().unwrap_or_default();
+        if !to.eq_ignore_ascii_case(from) {
+            return Err(Error::invalid(format!(
+                "{from} redirected the request to another host, {to:?}; set \
+                 HttpBuilder::follow_redirects(false) to handle redirects yourself"
+            )));
+        }
+
+        self.followed += 1;
+        if self.followed > REDIRECTS_MAX {
+            return Err(Error::invalid(format!(
+                "the request was redirected more than {REDIRECTS_MAX} times, last to {}",
+                attempt.location().path()
+            )));
+        }
+        Ok(Action::Follow)
+    }
+
+    fn on_request(&mut self, request: &mut Request<Body>) {
+        if self.followed > 0 {
+            *request.uri_mut() = to_service_uri(request.uri());
+        }
+    }
+
+    fn clone_body(&self, body: &Body) -> Option<Body> {
+        let bytes = body.as_bytes()?;
+        self.is_enabled.then(|| bytes.to_vec().into())
+    }
+}
+
+/// Removes the scheme and port that an instance put into a redirect. The next request is balanced
+/// again, with the port and TLS settings of whichever instance is picked.
+pub(super) fn to_service_uri(location: &Uri) -> Uri {
+    let mut parts = location.clone().into_parts();
+    parts.scheme = Some(Scheme::HTTP);
+    parts.authority = location.host().and_then(|host| host.parse().ok());
+    Uri::from_parts(parts).unwrap_or_else(|_| location.clone())
+}

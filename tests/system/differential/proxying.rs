@@ -1,0 +1,126 @@
+//! Misbehaving end users of a proxy that's built on the crate.
+//!
+//! Plain clients keep no record of an instance's health, so the baseline is that nobody is blamed.
+
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use futures_util::{StreamExt, stream};
+use http::Request;
+use tokio::time::{sleep, timeout};
+use tower::ServiceExt;
+use trimtab_client::http_client::HttpService;
+use trimtab_client::{Client, Deadline};
+use trimtab_testing::FakeRegistry;
+
+use crate::clients::registry_with;
+use crate::servers::Server;
+
+const PATIENCE: Duration = Duration::from_secs(2);
+
+struct Proxy {
+    service: HttpService,
+    registry: FakeRegistry,
+    _server: Server,
+}
+
+impl Proxy {
+    /// Starts an instance, and sends one request to establish its usual latency.
+    async fn start() -> Self {
+        let server = Server::node().await;
+        let registry = registry_with(&[&server.address]).await;
+        let client = Client::new(&registry.endpoint()).unwrap();
+        let proxy = Self {
+            service: client.http().build_service().unwrap(),
+            registry,
+            _server: server,
+        };
+
+        assert!(proxy.forward(post("/", Body::empty())).await);
+        proxy
+    }
+
+    /// Returns whether there was a response.
+    async fn forward(&self, request: Request<Body>) -> bool {
+        self.service.clone().oneshot(request).await.is_ok()
+    }
+
+    async fn time_out(&self, mut request: Request<Body>) {
+        request.extensions_mut().insert(Deadline::after(PATIENCE));
+        assert!(!self.forward(request).await);
+    }
+
+    /// The number of errors reported to the registry, once everything so far has been reported.
+    async fn errors(&self) -> u64 {
+        assert!(self.forward(post("/missing", Body::empty())).await);
+        let reported = self.registry.until("the last request", |clients| {
+            clients.load("app", "v1").client_errors > 0
+        });
+        reported.await.unwrap().load("app", "v1").errors
+    }
+}
+
+fn post(path: &str, body: Body) -> Request<Body> {
+    let uri = format!("http://app.trimtab{path}");
+    Request::post(uri).body(body).unwrap()
+}
+
+/// A body that sends one chunk, pauses, and then ends with `last`.
+fn upload(pause: Duration, last: io::Result<&'static str>) -> Body {
+    let rest = stream::once(async move {
+        sleep(pause).await;
+        last
+    });
+    Body::from_stream(stream::iter([Ok("first")]).chain(rest))
+}
+
+#[tokio::test]
+async fn forwarded_grpc_timeout_is_ignored_and_not_passed_on() {
+    let proxy = Proxy::start().await;
+
+    for path in ["/slow", "/headers"] {
+        let mut request = post(path, Body::empty());
+        let headers = request.headers_mut();
+        headers.insert("grpc-timeout", "1m".parse().unwrap());
+
+        let response = proxy.service.clone().oneshot(request).await.unwrap();
+        let body = axum::body::to_bytes(Body::new(response.into_body()), usize::MAX);
+        assert!(!String::from_utf8_lossy(&body.await.unwrap()).contains("grpc-timeout"));
+    }
+    assert_eq!(proxy.errors().await, 0);
+}
+
+#[tokio::test]
+async fn stalled_and_failed_uploads_are_not_blamed_on_the_instance() {
+    let proxy = Proxy::start().await;
+    let stalled = || post("/", upload(Duration::MAX, Ok("")));
+
+    proxy.time_out(stalled()).await;
+    timeout(PATIENCE, proxy.forward(stalled()))
+        .await
+        .unwrap_err();
+
+    let failed = upload(PATIENCE, Err(io::ErrorKind::ConnectionReset.into()));
+    assert!(!proxy.forward(post("/", failed)).await);
+
+    assert_eq!(proxy.errors().await, 0);
+}
+
+#[tokio::test]
+async fn slow_upload_is_not_reported_as_a_hung_request() {
+    let proxy = Proxy::start().await;
+
+    let slow = upload(Duration::from_secs(8), Ok("last"));
+    assert!(proxy.forward(post("/", slow)).await);
+    assert_eq!(proxy.errors().await, 0);
+}
+
+#[tokio::test]
+async fn instance_that_hangs_after_an_upload_is_blamed() {
+    let proxy = Proxy::start().await;
+
+    let body = upload(Duration::from_millis(10), Ok("last"));
+    proxy.time_out(post("/hang", body)).await;
+    assert_eq!(proxy.errors().await, 1);
+}
