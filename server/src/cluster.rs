@@ -1,8 +1,10 @@
 //! This replica as a member of its cluster: its readiness, the other members, and their version.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +18,7 @@ use crate::raft::transport::Peers;
 use crate::tasks::Supervisor;
 
 pub(crate) mod members;
+mod outcomes;
 mod readiness;
 mod removed_member;
 pub(crate) mod save_snapshot;
@@ -39,6 +42,8 @@ pub(crate) struct Cluster {
     pub(crate) disk: DiskUsageMeter,
     /// Detects other clusters that know this replica.
     pub(crate) other_clusters: OtherClusters,
+    /// The replicas whose outcome hash differs from this one's.
+    pub(crate) diverged_peers: Mutex<BTreeSet<u64>>,
     pub(crate) started: Instant,
     /// The end of [`NEW_FOR`], if this process created the registry.
     pub(crate) new_until: Option<Instant>,
@@ -84,6 +89,7 @@ impl Cluster {
             peers,
             disk,
             other_clusters: OtherClusters::default(),
+            diverged_peers: Mutex::default(),
             started: startup.at,
             new_until: startup.is_new_cluster.then_some(startup.at + NEW_FOR),
             settles_at: startup.settles_for.map(|settle| startup.at + settle),
@@ -96,10 +102,7 @@ impl Cluster {
         tasks.restarting("health", &cluster.raft, Handle::check_health);
         tasks.restarting("removal-check", &cluster, removed_member::find_out);
         tasks.restarting("stop-at-removal", &cluster, Cluster::stop_when_removed);
-        tasks.restarting("cluster-version", &cluster, |cluster| async move {
-            let raise = |_| version::raise(&cluster.raft, &cluster.peers);
-            cluster.raft.while_leading(raise).await;
-        });
+        tasks.restarting("outcome-check", &cluster, outcomes::compare);
 
         cluster
     }

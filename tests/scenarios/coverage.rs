@@ -97,6 +97,7 @@ impl World {
             ttl: Ttl::default(),
             at_ms: 0,
             known_route: None,
+            started: None,
         }));
     }
 

@@ -160,6 +160,7 @@ impl Stage {
                 ttl: Ttl::default(),
                 at_ms: 0,
                 known_route: None,
+                started: None,
             }),
             Happening::Status { id, status } => Command::SetStatus(SetStatus {
                 lease: self.lease(id),

@@ -88,6 +88,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Cluster/SaveSnapshot", SAVES),
     ("trimtab.v1.Cluster/Status", READS),
     ("trimtab.v1.Cluster/TestWebhook", OPERATES),
+    ("trimtab.v1.Cluster/FinalizeUpgrade", OPERATES),
     ("trimtab.v1.Cluster/TransferLeadership", OPERATES),
     ("trimtab.internal.v1.Peer/Heartbeat", REPLICATES),
     ("trimtab.internal.v1.Peer/Query", REPLICATES),

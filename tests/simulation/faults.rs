@@ -154,7 +154,7 @@ impl World {
         self.counts.cuts += 1;
     }
 
-    fn crash_if_up(&mut self, replica: u64) {
+    pub(crate) fn crash_if_up(&mut self, replica: u64) {
         // A crash of the leader has the most effect, so it is chosen often.
         let leader = self
             .leader_in_office()

@@ -64,6 +64,8 @@ pub(crate) struct Instance {
     company: Company,
     /// The newest entry whose outcome a client knew when this instance sent its command.
     pub(crate) asked_after: u64,
+    /// The revision that it would read from the registry before registering.
+    pub(crate) read_revision: Revision,
     next_renewal: u64,
     /// Whether connected callers were told about its end.
     pub(crate) is_noticed: bool,
@@ -109,6 +111,7 @@ impl Instance {
             waits: None,
             company: Company::new(),
             asked_after: 0,
+            read_revision: Revision::default(),
             next_renewal: 0,
             is_noticed: false,
             capacity: [100, 100, 100, 50, 250][chance.index(5)],
@@ -298,6 +301,7 @@ impl Instance {
             ttl: self.ttl,
             at_ms: now,
             known_route: self.known_route.clone(),
+            started: Some(self.read_revision),
         }
     }
 

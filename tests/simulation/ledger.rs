@@ -240,6 +240,13 @@ impl Ledger {
             .unwrap_or_default()
     }
 
+    /// The registry just before the first entry after `index` that applied this encoded command.
+    pub(crate) fn state_before(&self, command: &Bytes, index: u64) -> Option<&Registry> {
+        let mut later = self.results.range(index + 1..).map(|(index, _)| *index);
+        let found = later.find(|index| self.entries[index].data == *command)?;
+        self.states.get(&(found - 1))
+    }
+
     /// Whether the entry at this index changed the members.
     pub(crate) fn changed_members(&self, index: u64) -> bool {
         (self.entries.get(&index)).is_some_and(|recorded| recorded.changes_members)

@@ -23,6 +23,7 @@ mod chance;
 mod connections;
 mod counts;
 mod decisions;
+mod delayed;
 #[path = "../../server/src/raft/storage/testing.rs"]
 mod disk;
 mod expected;

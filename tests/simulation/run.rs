@@ -73,6 +73,10 @@ pub(crate) fn run(
     counts.unanswered = operations()
         .filter(|operation| operation.answer.is_none())
         .count() as u64;
+
+    if sought.is_none() {
+        world.check_delayed_commands()?;
+    }
     Ok(counts)
 }
 

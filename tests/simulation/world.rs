@@ -537,6 +537,7 @@ impl World {
         let mut out = Outbox::default();
         match node {
             Node::Instance(number) => {
+                self.fleet[number].read_revision = self.ledger.registry().applied().revision();
                 self.gather_company(number);
                 self.fleet[number].wake(self.now, &mut self.chance, &mut out);
                 self.notice_an_end(number);

@@ -161,6 +161,7 @@ fn add_service(registry: &mut Registry, service: &ServiceName) -> Setup<()> {
                 ttl: Default::default(),
                 at_ms: 0,
                 known_route: None,
+                started: None,
             };
             apply(registry, &Command::Register(register))?;
         }

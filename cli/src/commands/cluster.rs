@@ -92,6 +92,8 @@ enum Verb {
         #[arg(value_name = "ID", value_parser = value_parser!(u64).range(1..))]
         id: Option<u64>,
     },
+    /// Finalize an upgrade, which enables its new features and rules out a downgrade
+    Finalize,
     /// Let the replica that answers send a test event to its webhook
     TestWebhook,
 }
@@ -153,6 +155,17 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 format!("replica {} leads\n", answer.leader_id)
             };
             context.output.result(&leadership, text)
+        }
+        Verb::Finalize => {
+            let finalized = admin.finalize_upgrade().await?;
+            context.output.result(&finalized, |finalized| {
+                let version = finalized.cluster_version;
+                if finalized.changed {
+                    format!("upgrade finalized; the cluster version is now {version}\n")
+                } else {
+                    format!("nothing to finalize; the cluster version is already {version}\n")
+                }
+            })
         }
         Verb::TestWebhook => {
             let sent = admin.test_webhook().await?;

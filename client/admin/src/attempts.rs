@@ -96,6 +96,23 @@ impl AdminClient {
         }
     }
 
+    /// The current revision, for the `started_at_revision` of a request without [`ChangeOptions`].
+    pub(crate) async fn start_revision(
+        &self,
+        request: &'static str,
+        timeout: Duration,
+    ) -> Result<u64, Error> {
+        let timeout = self.time_for(request, timeout)?;
+        let read = |channel| async move {
+            routing(channel)
+                .get_revision(wire::GetRevisionRequest {})
+                .await
+        };
+
+        let current = self.cluster.call(request, Retry::ReadOnly, timeout, read);
+        Ok(current.await?.revision)
+    }
+
     /// The time left for a change.
     pub(crate) fn time_for_change(&self, request: &'static str) -> Result<Duration, Error> {
         self.time_for(request, self.change_deadline)

@@ -64,6 +64,10 @@ impl AdminClient {
         let request = wire::PromoteReplicaRequest {
             id,
             replacing,
+            started_at_revision: Some(
+                self.start_revision("PromoteReplica", MEMBERS_DEADLINE)
+                    .await?,
+            ),
             actor,
             reason,
         };
@@ -104,6 +108,10 @@ impl AdminClient {
         let request = wire::RemoveReplicaRequest {
             id,
             force,
+            started_at_revision: Some(
+                self.start_revision("RemoveReplica", MEMBERS_DEADLINE)
+                    .await?,
+            ),
             actor,
             reason,
         };
@@ -198,6 +206,23 @@ impl AdminClient {
                 deadline,
                 |channel| async move { cluster(channel).transfer_leadership(request).await },
             )
+            .await
+    }
+
+    /// Raises the cluster version to the one that all replicas support. This can't be undone.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if a replica is unreachable, hasn't been upgraded, or has diverged.
+    /// [`AdminClient`] lists the other errors.
+    pub async fn finalize_upgrade(&self) -> Result<wire::FinalizeUpgradeResponse, Error> {
+        let deadline = self.time_for("FinalizeUpgrade", MEMBERS_DEADLINE)?;
+        let send = |channel| async move {
+            cluster(channel)
+                .finalize_upgrade(wire::FinalizeUpgradeRequest {})
+                .await
+        };
+        self.cluster
+            .call("FinalizeUpgrade", Retry::Idempotent, deadline, send)
             .await
     }
 

@@ -40,6 +40,7 @@ impl AdminClient {
             actor,
             reason,
             force,
+            started_at_revision: Some(self.start_revision("Revoke", self.change_deadline).await?),
         };
 
         let deadline = self.time_for("Revoke", self.change_deadline)?;

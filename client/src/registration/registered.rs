@@ -8,15 +8,17 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Code, Status};
 use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::registration_client::RegistrationClient;
+use trimtab_proto::v1::routing_client::RoutingClient;
 use wire::InstanceStatus;
 
 use crate::client_inner::ClientInner;
 use crate::error::{Error, Reason};
 use crate::registration::leases::Lease;
+use crate::registry::ReplicaChannel;
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::DEFAULT_DEADLINE;
 
@@ -96,7 +98,9 @@ impl RegisteredInstance {
             };
 
             let wait = backoff.next(&mut rand::rng());
-            if !error.is_transient() || wait >= limit.saturating_sub(started.elapsed()) {
+            // A conflict means that another attempt overtook this one.
+            let may_retry = error.is_transient() || matches!(error, Error::Conflict(_));
+            if !may_retry || wait >= limit.saturating_sub(started.elapsed()) {
                 return Err(error);
             }
 
@@ -119,9 +123,11 @@ impl RegisteredInstance {
         let mut registered_status = InstanceStatus::default();
         let replicas = self.client.replicas();
         let registered = replicas.call("Register", Retry::Idempotent, deadline, |channel| {
-            let request = self.current_request();
+            let mut request = self.current_request();
             registered_status = status(&request);
             async move {
+                request.started_at_revision = current_revision(channel.clone()).await?;
+
                 let known = request.cluster_id;
                 let registered = RegistrationClient::new(channel).register(request).await?;
                 let found = registered.get_ref().cluster_id;
@@ -265,6 +271,19 @@ impl RegisteredInstance {
                 }
             }
         }
+    }
+}
+
+/// Reads the revision that lets the registry reject an attempt if it's delayed.
+async fn current_revision(channel: ReplicaChannel) -> Result<Option<u64>, Status> {
+    let mut routing = RoutingClient::new(channel);
+    match routing.get_revision(wire::GetRevisionRequest {}).await {
+        Ok(response) => Ok(Some(response.get_ref().revision)),
+        // Registering matters more than this protection, so a rejected read doesn't block it.
+        Err(status) => match status.code() {
+            Code::PermissionDenied | Code::ResourceExhausted | Code::Unimplemented => Ok(None),
+            _ => Err(status),
+        },
     }
 }
 

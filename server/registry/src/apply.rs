@@ -6,6 +6,7 @@ mod canary;
 mod drains;
 mod dry_run;
 mod expire_leases;
+mod facts;
 mod forget;
 mod instance_override;
 pub mod rebase_revisions;
@@ -50,6 +51,7 @@ impl Registry {
                 events.extend(self.route_changes(&events));
                 self.follow_route_changes(at, &events);
                 self.update_canaries(at, command, &outcome, &mut events);
+                self.hash_outcome(&outcome, &events);
                 Applied {
                     outcome: Ok(outcome),
                     events,

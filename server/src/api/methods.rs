@@ -115,6 +115,7 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
     grpc("/trimtab.v1.Cluster/RemoveReplica", Operate, Change, "trimtab cluster remove"),
     grpc("/trimtab.v1.Cluster/ReadmitReplica", Operate, Change, "trimtab cluster readmit"),
     grpc("/trimtab.v1.Cluster/TransferLeadership", Operate, Change, "trimtab cluster transfer"),
+    grpc("/trimtab.v1.Cluster/FinalizeUpgrade", Operate, Change, "trimtab cluster finalize"),
 
     grpc("/trimtab.internal.v1.Peer/Raft", Replicate, Peer, REPLICATES),
     grpc("/trimtab.internal.v1.Peer/InstallSnapshot", Replicate, Peer, REPLICATES),

@@ -13,6 +13,7 @@ use trimtab_proto::v1::{
     ReadmitReplicaRequest, ReadmitReplicaResponse, RemoveReplicaRequest, RemoveReplicaResponse,
     TransferLeadershipRequest, TransferLeadershipResponse,
 };
+use trimtab_registry::rejection::Rejection;
 use trimtab_registry::text::{Actor, Identity, Reason};
 
 use crate::cluster::Cluster;
@@ -324,6 +325,8 @@ async fn promote(
     request: PromoteReplicaRequest,
     identity: Identity,
 ) -> Result<PromoteReplicaResponse, Status> {
+    check_not_overtaken(&cluster, request.replacing, request.started_at_revision).await?;
+
     // A leader cannot remove its own vote, so the next leader does it.
     if request.replacing == cluster.id && request.replacing != 0 {
         return Err(give_up_leadership(&cluster).await);
@@ -353,6 +356,8 @@ async fn remove(
     request: RemoveReplicaRequest,
     identity: Identity,
 ) -> Result<RemoveReplicaResponse, Status> {
+    check_not_overtaken(&cluster, request.id, request.started_at_revision).await?;
+
     // A leader cannot remove itself, so the next leader does it. The last voter has no successor,
     // and its removal is refused with that reason below.
     let is_last = cluster.raft.status().borrow().members.roles.voters == [request.id];
@@ -377,6 +382,29 @@ async fn remove(
         changed,
         members: members(&cluster),
     })
+}
+
+/// Rejects a delayed request to remove the member `id`, which may have been readmitted since.
+async fn check_not_overtaken(
+    cluster: &Cluster,
+    id: u64,
+    started: Option<u64>,
+) -> Result<(), Status> {
+    let Some(started) = started else {
+        return Ok(());
+    };
+    cluster.raft.read_barrier().await?;
+
+    let members = cluster.raft.status().borrow().members.clone();
+    let registry = cluster.raft.registry();
+    let has_changed = registry
+        .cluster_changes()
+        .any(|change| change.revision.0 > started);
+    if has_changed && members.membership.get(id).is_some() {
+        let what = format!("remove replica {id}");
+        return Err(ProposeError::Rejected(Rejection::Overtaken { what }).into());
+    }
+    Ok(())
 }
 
 /// Transfers leadership. The returned status makes the client retry with the next leader.

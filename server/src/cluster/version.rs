@@ -1,50 +1,60 @@
-//! Raises the cluster version when all members support a higher one. The leader does it.
+//! Finalizes an upgrade by raising the cluster version.
+//!
+//! That rules out a downgrade, so it only happens at an operator's request.
 
-use std::time::Duration;
-
-use tracing::{info, warn};
+use tonic::Status;
+use trimtab_proto::v1::FinalizeUpgradeResponse;
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::command::Command;
 
-use crate::raft::handle::Handle;
-use crate::raft::transport::Peers;
-use crate::tasks::ticks;
+use super::Cluster;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Runs until the cluster has the version that this release supports.
-pub(crate) async fn raise(handle: &Handle, peers: &Peers) {
-    let mut ticks = ticks(CHECK_INTERVAL);
-    loop {
-        ticks.tick().await;
-        let current = handle.registry().cluster_version();
-        if current >= SUPPORTED {
-            return;
-        }
-
-        if let Some(version) = supported_by_all(handle, peers)
-            && version > current
-        {
-            match handle.propose(Command::SetClusterVersion(version)).await {
-                Ok(_) => info!(version, "cluster version raised"),
-                Err(error) => warn!(version, %error, "cluster version not raised"),
-            }
-        }
-    }
+#[derive(Debug, thiserror::Error)]
+enum NotReady {
+    #[error("replica {0} is unreachable; start or remove it first")]
+    Unreachable(u64),
+    #[error("replica {0} is still running an older release; upgrade it first")]
+    Older(u64),
+    #[error("replicas have different state; `trimtab cluster status` shows the alarm")]
+    Diverged,
 }
 
-/// The highest cluster version that all members support. `None` if one of them does not answer.
-fn supported_by_all(handle: &Handle, peers: &Peers) -> Option<u32> {
-    let members = handle.status().borrow().members.clone();
-    let table = peers.table().borrow().clone();
+impl Cluster {
+    pub(crate) async fn finalize_upgrade(&self) -> Result<FinalizeUpgradeResponse, Status> {
+        self.raft.read_barrier().await?;
+        self.check_upgraded().map_err(|reason| {
+            Status::failed_precondition(format!("cannot finalize the upgrade: {reason}"))
+        })?;
 
-    let mut lowest = SUPPORTED;
-    for (id, _) in members.membership.iter() {
-        if id == peers.local().id {
-            continue;
+        let changed = self.raft.registry().cluster_version() < SUPPORTED;
+        if changed {
+            self.raft
+                .propose(Command::SetClusterVersion(SUPPORTED))
+                .await?;
+            tracing::info!(version = SUPPORTED, "upgrade finalized");
         }
-        let peer = table.get(&id).filter(|peer| peer.is_answering())?;
-        lowest = lowest.min(peer.last.cluster_version);
+
+        Ok(FinalizeUpgradeResponse {
+            cluster_version: SUPPORTED,
+            changed,
+        })
     }
-    Some(lowest)
+
+    fn check_upgraded(&self) -> Result<(), NotReady> {
+        let table = self.peers.table().borrow().clone();
+        for id in self.peers.ids() {
+            let peer = table.get(&id).filter(|peer| peer.is_answering());
+            match peer.map(|peer| peer.last.cluster_version) {
+                None => return Err(NotReady::Unreachable(id)),
+                Some(SUPPORTED) => {}
+                Some(..SUPPORTED) => return Err(NotReady::Older(id)),
+                Some(_) => return Err(NotReady::Older(self.id)),
+            }
+        }
+
+        if !self.diverged_peers.lock().is_empty() {
+            return Err(NotReady::Diverged);
+        }
+        Ok(())
+    }
 }

@@ -120,6 +120,7 @@ pub(crate) fn register(
         ttl,
         at_ms,
         known_route: known_route.map(Box::new),
+        started: request.started_at_revision.map(Revision),
     };
     Ok(RegisterBatch { first, others })
 }

@@ -65,6 +65,7 @@ fn severity(kind: AlarmKind) -> Severity {
         | AlarmKind::CertificateExpiring
         | AlarmKind::NoLeader
         | AlarmKind::LogsDiverged
+        | AlarmKind::StateDiverged
         | AlarmKind::TaskFails
         | AlarmKind::OtherCluster => Severity::Critical,
         AlarmKind::CertificateDue | AlarmKind::RollingUpdate => Severity::Warning,

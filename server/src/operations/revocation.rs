@@ -10,6 +10,7 @@ use trimtab_proto::v1::{
 use trimtab_registry::command::{Change, Command, Revoke};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Invalid;
+use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Identity, Reason};
 use trimtab_tls::Role;
 
@@ -53,6 +54,7 @@ impl Operations {
                 || identities
                     .iter()
                     .any(|identity| is_operator(self, identity)),
+            started: request.started_at_revision.map(Revision),
             ..Change::default()
         };
 

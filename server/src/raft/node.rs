@@ -58,7 +58,7 @@ use divergence::Divergence;
 use fast_election::FastElection;
 use follower_progress::FollowerProgress;
 pub(super) use snapshots::read_message;
-use snapshots::read_snapshot;
+use snapshots::{SNAPSHOT_TICKS, read_snapshot};
 
 /// One replica: the Raft node, its log, and the registry and members that the log produces.
 pub struct Replica {
@@ -101,6 +101,8 @@ pub struct Replica {
     /// The role at the end of the last round, to detect a change.
     role_state: RoleState,
     log_bytes_since_snapshot: u64,
+    /// Ticks until any new entry is enough to trigger a snapshot.
+    ticks_to_snapshot: usize,
 }
 
 /// A batch that was returned by `next_batch` and not yet completed by `saved`.
@@ -163,6 +165,7 @@ impl Replica {
             received_snapshot: None,
             role_state,
             log_bytes_since_snapshot,
+            ticks_to_snapshot: SNAPSHOT_TICKS,
         };
 
         replica.set_membership(state.membership);
@@ -177,6 +180,7 @@ impl Replica {
         self.hurry_without_leader();
         self.tick_fast_election();
         self.divergence.tick();
+        self.ticks_to_snapshot = self.ticks_to_snapshot.saturating_sub(1);
         self.tick_own_progress();
         self.tick_follower_progress();
     }

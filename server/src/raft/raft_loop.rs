@@ -128,13 +128,25 @@ impl<O: ApplyListener> RaftLoop<O> {
                     "the snapshot thread has panicked".to_owned(),
                 ));
             }
+
+            if self.shared.is_abandoned.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            if self.ready_handler.is_done() && !self.ready_handler.is_snapshot_task_running() {
+                return self.take_final_snapshot();
+            }
             if let Some(task) = self.ready_handler.due_snapshot_task() {
                 self.start_snapshot_task(task)?;
             }
+        }
+    }
 
-            if self.ready_handler.is_done() || self.shared.is_abandoned.load(Ordering::Relaxed) {
-                return Ok(());
-            }
+    /// Leaves no applied entry to replay, because the next process may be a newer release that
+    /// would apply it differently.
+    fn take_final_snapshot(&mut self) -> Result<(), FatalError> {
+        match self.ready_handler.final_snapshot_task() {
+            Some(task) => self.ready_handler.round([Input::Snapshot(task.run())], 0),
+            None => Ok(()),
         }
     }
 

@@ -31,6 +31,7 @@ pub(crate) fn register(service: &str, instance: &str) -> Command {
         ttl: Ttl::default(),
         at_ms: 1_700_000_000_000,
         known_route: None,
+        started: None,
     })
 }
 

@@ -6,6 +6,7 @@
     reason = "a test fails by panicking, and so does what sets it up"
 )]
 
+mod changed_guard;
 mod load;
 mod next_release;
 mod replicas;
@@ -15,6 +16,7 @@ use std::path::Path;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::Error;
 use trimtab_proto::v1::StatusResponse;
+use trimtab_tests::eventually::eventually;
 
 use load::Load;
 use replicas::{IDS, Replicas};
@@ -28,6 +30,8 @@ const TICKET: &str = "OPS-7";
 async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     let next = next_release::build();
     let (present, next) = (Path::new(PRESENT), next.as_path());
+    changed_guard::check(present, next).await;
+
     let mut replicas = Replicas::start(present).await;
     let load = Load::start(&replicas).await;
     load.check(&replicas).await;
@@ -43,6 +47,9 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
         load.check(&replicas).await;
     }
 
+    let early = replicas.operator().finalize_upgrade().await;
+    assert!(matches!(early, Err(Error::Refused(_))), "{early:?}");
+
     // Downgrade one replica, then the other one.
     for id in [2, 1] {
         replicas.restart(id, present).await;
@@ -55,6 +62,17 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
         assert_eq!(version.expect("a status").cluster_version, 1);
         replicas.restart(id, next).await;
     }
+
+    // Until the upgrade is finalized, a downgrade is still possible.
+    load.check(&replicas).await;
+    check_held_back(&replicas, &IDS).await;
+    replicas.restart(3, present).await;
+    replicas.restart(3, next).await;
+
+    let finalize = async || replicas.operator().finalize_upgrade().await;
+    let finalized = eventually("heartbeats from all replicas", finalize, Result::is_ok).await;
+    assert!(finalized.expect("finalized").changed);
+
     let is_upgraded = |status: &StatusResponse| {
         let mut releases = status.replicas.iter().map(|replica| &replica.version);
         status.cluster_version == 2 && releases.all(|release| release == next_release::VERSION)

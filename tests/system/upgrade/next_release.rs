@@ -4,6 +4,7 @@
 //!   `ticket NAME`.
 //! - `Command::ForceShift` is a shift that no safety check refuses. A shift with the reason `force`
 //!   becomes one.
+//! - The capacity guard tolerates 10% less capacity. This deliberately lacks a version gate.
 //!
 //! The copy uses the target directory of this workspace. Only the changed packages have another
 //! version, so cargo compiles only these.
@@ -90,18 +91,18 @@ const CHANGES: &[(&str, &str, &str)] = &[
     // The field, in the command.
     (
         "server/registry/src/model/command.rs",
-        "    pub started: Option<Revision>,
+        "    pub retry: bool,
 ",
-        "    pub started: Option<Revision>,
+        "    pub retry: bool,
     /// The ticket that asks for the change.
     pub ticket: String,
 ",
     ),
     (
         "server/registry/src/encoding/commands.rs",
-        "    6 started: Option<u64> = [uint64, optional],
+        "message!(Change {
 ",
-        "    6 started: Option<u64> = [uint64, optional],
+        "message!(Change {
     99 ticket: String = [string],
 ",
     ),
@@ -143,6 +144,12 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "server/src/convert/route.rs",
         "change.subject.clone().unwrap_or_default()",
         "change.subject.clone().unwrap_or_else(|| change.ticket.clone())",
+    ),
+    // The guard.
+    (
+        "server/registry/src/guards/capacity.rs",
+        "(tally.ready_capacity < needed)",
+        "(tally.ready_capacity < needed * 9 / 10)",
     ),
     // The program.
     (

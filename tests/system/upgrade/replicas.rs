@@ -43,6 +43,18 @@ impl Replicas {
         self.start_again(id, program).await;
     }
 
+    /// Restarts a replica with an empty data directory, and readmits it.
+    pub(crate) async fn rebuild(&mut self, id: u64, program: &Path) {
+        self.stop(id);
+        std::fs::remove_dir_all(self.registry.data_dir(id)).expect("removed");
+        self.serve(id, program);
+
+        let readmit = async || self.operator().readmit_replica(id, None).await;
+        eventually("a readmission", readmit, Result::is_ok)
+            .await
+            .expect("readmitted");
+    }
+
     /// Starts a stopped replica.
     pub(crate) async fn start_again(&mut self, id: u64, program: &Path) {
         self.serve(id, program);

@@ -328,6 +328,7 @@ impl Service {
             ttl: Default::default(),
             at_ms: 0,
             known_route: None,
+            started: None,
         }));
     }
 

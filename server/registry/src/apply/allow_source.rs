@@ -1,5 +1,6 @@
 //! Decisions of operators about sources: allow or deny a namespace, and remove a source.
 
+use crate::model::cluster_changes::Subject;
 use crate::model::command::{AllowSource, Change, RemoveSource};
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::Instance;
@@ -21,7 +22,13 @@ impl Registry {
     ) -> Result<Done, Rejection> {
         let verb = if asked.deny { "deny" } else { "allow" };
         let what = format!("{verb} {} in service {}", asked.from, asked.service);
-        self.change_cluster_once(&asked.change, what, |registry| {
+        let subject = Subject {
+            service: Some(asked.service.clone()),
+            names: vec![asked.from.to_string()],
+            revokes: false,
+        };
+
+        self.change_cluster_once(&asked.change, what, subject, |registry| {
             registry.set_allowed(at, asked)
         })
     }
@@ -62,7 +69,7 @@ impl Registry {
         asked: &RemoveSource,
     ) -> Result<Done, Rejection> {
         let what = format!("remove source {}", source_label(asked));
-        self.change_cluster_once(&asked.change, what, |registry| {
+        self.change_cluster_once(&asked.change, what, Subject::default(), |registry| {
             registry.remove_instances_of(at, asked)
         })
     }
@@ -93,6 +100,17 @@ impl Registry {
             })
         };
         let what = format!("the instances of source {}", source_label(asked));
+
+        // The source may have come back while this request was delayed.
+        let mut instances = self.services_of(source).flat_map(Service::instances);
+        if let Some(started) = change.started
+            && instances.any(|instance| leaves(instance) && instance.lease > started)
+        {
+            let what = format!("remove {what}");
+            return Err(Rejection::Overtaken { what });
+        }
+        drop(instances);
+
         let removals = plan_removals(self.services_of(source), &what, change, leaves)?;
         if removals.is_empty() {
             return Ok(unchanged());

@@ -37,6 +37,16 @@ impl Registry {
             }
         }
 
+        // Forgetting a service also drops its allowed namespaces.
+        for request in &self.cluster.requests {
+            if let Some(service) = &request.subject.service
+                && asked.services.contains(service)
+                && started.is_some_and(|started| request.revision > started)
+            {
+                return Err(Rejection::UsedMeanwhile(service.clone()));
+            }
+        }
+
         let mut forgotten = Vec::with_capacity(count);
         let mut events = Vec::with_capacity(count);
         for name in &asked.services {

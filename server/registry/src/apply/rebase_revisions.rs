@@ -45,6 +45,7 @@ impl Registry {
         }
 
         self.skip(at);
+        Arc::make_mut(&mut self.cluster).requests_since = at.revision();
         self.pause_restored_rollouts(at);
 
         for service in self.service_names() {

@@ -46,6 +46,7 @@ impl Registry {
         asked: &Register,
         others: &[BatchInstance],
     ) -> Result<Done, Rejection> {
+        self.check_not_overtaken(asked, others)?;
         let evicted_group = self.check_registration(asked, others)?;
         let shared_addresses = self.shared_addresses(asked, others)?;
 
@@ -215,6 +216,7 @@ impl Registry {
         name: &ServiceName,
         ids: &[&InstanceId],
     ) -> Vec<Event> {
+        let mut newest_ended_lease = self.newest_ended_lease;
         let Some((service, addresses)) = self.service_with_addresses(name) else {
             return Vec::new();
         };
@@ -226,6 +228,7 @@ impl Registry {
                 addresses.remove(&service.name, &instance);
                 service.remove_group_if_unused(instance.group());
                 let key = instance.lease_key(&service.name);
+                newest_ended_lease = newest_ended_lease.max(key.lease);
                 events.push(Event::LeaseEnded { key });
                 instances.push(instance);
             }
@@ -241,8 +244,34 @@ impl Registry {
 
         service.revision = at.revision();
         events.extend(service.changed());
+        self.newest_ended_lease = newest_ended_lease;
         self.remove_if_ended(name);
         events
+    }
+
+    /// Rejects a delayed registration that would replace a newer one, or bring back an instance
+    /// that has since registered and left.
+    ///
+    /// Nothing here depends on the process's identity or clock, so it can't be locked out: a retry
+    /// starts at a newer revision.
+    fn check_not_overtaken(
+        &self,
+        request: &Register,
+        others: &[BatchInstance],
+    ) -> Result<(), Rejection> {
+        let Some(started) = request.started else {
+            return Ok(());
+        };
+
+        let service = self.service(&request.service);
+        for id in iter::once(&request.instance.id).chain(others.iter().map(|other| &other.id)) {
+            let current = service.and_then(|service| service.instance(id));
+            if current.map_or(self.newest_ended_lease, |instance| instance.lease) > started {
+                let what = format!("register instance {id} of {}", request.service);
+                return Err(Rejection::Overtaken { what });
+            }
+        }
+        Ok(())
     }
 
     /// Checks whether a registration is allowed. Returns the group to remove if the service has no

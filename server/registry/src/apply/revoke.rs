@@ -1,6 +1,6 @@
 //! Revokes identities and removes their instances, or restores the identities.
 
-use crate::model::cluster_changes::ClusterChange;
+use crate::model::cluster_changes::{ClusterChange, Subject};
 use crate::model::command::{Change, Revoke};
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::{Instance, LeaseKey};
@@ -28,7 +28,13 @@ impl Registry {
             [] => format!("{verb} no identity"),
         };
 
-        self.change_cluster_once(&asked.change, what, |registry| {
+        let subject = Subject {
+            service: None,
+            names: asked.identities.iter().map(ToString::to_string).collect(),
+            revokes: !asked.restore,
+        };
+
+        self.change_cluster_once(&asked.change, what, subject, |registry| {
             registry.set_revoked(at, asked)
         })
     }

@@ -42,6 +42,7 @@ message!(Register {
     3 ttl: u64 = [uint64],
     4 at_ms: u64 = [uint64],
     5 known_route: Option<Wire<KnownRoute>> = [message, optional],
+    6 started: Option<u64> = [uint64, optional],
 });
 
 message!(KnownRoute {

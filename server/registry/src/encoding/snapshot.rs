@@ -9,11 +9,12 @@ use crate::encoding::stored_service::newest_revision;
 use crate::model::cluster_changes::ClusterState;
 use crate::model::limits::SERVICES_MAX;
 use crate::model::name::ServiceName;
-use crate::model::revision::Position;
+use crate::model::revision::{Position, Revision};
 use crate::model::rollout::Rollout;
 use crate::model::service::Service;
 use crate::model::state::Registry;
 use crate::model::state::address_index::Addresses;
+use crate::model::state::outcome_hash::OutcomeHash;
 
 /// The registry at one position. Creating a snapshot only copies pointers. Later changes of the
 /// registry do not change it.
@@ -21,6 +22,8 @@ use crate::model::state::address_index::Addresses;
 pub struct Snapshot {
     pub(crate) applied: Position,
     pub(crate) cluster_version: u32,
+    pub(crate) outcome_hash: OutcomeHash,
+    pub(crate) newest_ended_lease: Revision,
     pub(crate) services: Vec<Arc<Service>>,
     pub(crate) cluster: Arc<ClusterState>,
     pub(crate) rollouts: Vec<Arc<Rollout>>,
@@ -93,6 +96,8 @@ impl Registry {
         Snapshot {
             applied: self.applied,
             cluster_version: self.cluster_version,
+            outcome_hash: self.outcome_hash,
+            newest_ended_lease: self.newest_ended_lease,
             services: self.services.values().cloned().collect(),
             cluster: Arc::clone(&self.cluster),
             rollouts: self
@@ -109,8 +114,13 @@ impl Registry {
     /// # Errors
     /// The snapshot is inconsistent.
     pub fn restore(snapshot: Snapshot) -> Result<Self, SnapshotError> {
-        let applied = snapshot.applied;
-        let cluster_version = snapshot.cluster_version;
+        let Snapshot {
+            applied,
+            cluster_version,
+            outcome_hash,
+            newest_ended_lease,
+            ..
+        } = snapshot;
         let cluster = Arc::clone(&snapshot.cluster);
         let rollouts = snapshot.rollouts.iter().cloned().collect();
         let services = snapshot.into_services()?;
@@ -118,6 +128,8 @@ impl Registry {
         Ok(Self {
             applied,
             cluster_version,
+            outcome_hash,
+            newest_ended_lease,
             addresses: Addresses::from_services(services.values().map(Arc::as_ref)),
             services,
             cluster,

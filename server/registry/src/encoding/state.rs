@@ -12,7 +12,7 @@ use super::{
 use crate::encoding::snapshot::Snapshot;
 use crate::encoding::stored_service::{StoredInstance, StoredService};
 use crate::model::answered_request::{AnsweredRequest, Asked};
-use crate::model::cluster_changes::{ClusterChange, ClusterRequest, ClusterState};
+use crate::model::cluster_changes::{ClusterChange, ClusterRequest, ClusterState, Subject};
 use crate::model::command::{Adjustment, Target, Undo};
 use crate::model::drain::Drain;
 use crate::model::group::Group;
@@ -30,6 +30,7 @@ use crate::model::rule::{Rule, Rules};
 use crate::model::service::Service;
 use crate::model::service::rollback_point::LastRaise;
 use crate::model::source::{Allowed, Namespace, Origin, SourceName, Workload};
+use crate::model::state::outcome_hash::OutcomeHash;
 use crate::model::text::{Actor, Author, Identity, Reason, RequestId};
 use crate::model::validation_error::Invalid;
 
@@ -41,6 +42,13 @@ message!(Snapshot {
     3 services: Vec<Bytes> = [bytes = "bytes", repeated],
     4 cluster: Option<Wire<ClusterState>> = [message, optional],
     5 rollouts: Vec<Wire<Rollout>> = [message, repeated],
+    6 outcome_hash: Option<Wire<OutcomeHash>> = [message, optional],
+    7 newest_ended_lease: u64 = [uint64],
+});
+
+message!(OutcomeHash {
+    1 latest: u64 = [fixed64],
+    2 checkpoint: u64 = [fixed64],
 });
 
 message!(ClusterState {
@@ -48,11 +56,21 @@ message!(ClusterState {
     2 revoked: BTreeMap<String, Wire<ClusterChange>> = [btree_map = "string, message"],
     3 allowed: BTreeMap<String, Wire<Allowed>> = [btree_map = "string, message"],
     4 requests: Vec<Wire<ClusterRequest>> = [message, repeated],
+    5 requests_since: u64 = [uint64],
 });
 
 message!(ClusterRequest {
     1 request_id: String = [string],
     2 what: String = [string],
+    3 revision: u64 = [uint64],
+    4 subject: Option<Wire<Subject>> = [message, optional],
+    5 changed: bool = [bool],
+});
+
+message!(Subject {
+    1 service: Option<String> = [string, optional],
+    2 names: Vec<String> = [string, repeated],
+    3 revokes: bool = [bool],
 });
 
 message!(ClusterChange {

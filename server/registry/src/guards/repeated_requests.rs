@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use crate::model::answered_request::{AnsweredRequest, Asked};
-use crate::model::cluster_changes::ClusterRequest;
+use crate::model::cluster_changes::{ClusterRequest, Subject};
 use crate::model::command::Change;
 use crate::model::limits::REQUESTS_MAX;
 use crate::model::name::ServiceName;
@@ -83,10 +83,12 @@ impl Registry {
     /// - `carry_out` refuses it.
     /// - The request id belongs to another request.
     /// - The request is repeated, and its effect was undone meanwhile.
+    /// - Another request about the same subject was answered after this one started.
     pub(crate) fn change_cluster_once(
         &mut self,
         change: &Change,
         what: String,
+        subject: Subject,
         carry_out: impl FnOnce(&mut Self) -> Result<Done, Rejection>,
     ) -> Result<Done, Rejection> {
         let request_id = change.request_id.clone();
@@ -108,19 +110,51 @@ impl Registry {
             };
         }
 
-        let done = carry_out(self)?;
-        if !request_id.is_empty() {
-            let requests = &mut Arc::make_mut(&mut self.cluster).requests;
-            if requests.len() >= REQUESTS_MAX {
-                requests.pop_front();
-            }
-            requests.push_back(Arc::new(ClusterRequest { request_id, what }));
+        if change
+            .started
+            .is_some_and(|started| self.is_overtaken(started, &what, &subject))
+        {
+            return Err(Rejection::Overtaken { what });
         }
+
+        let done = carry_out(self)?;
+        let cluster = Arc::make_mut(&mut self.cluster);
+        if cluster.requests.len() >= REQUESTS_MAX
+            && let Some(oldest) = cluster.requests.pop_front()
+        {
+            cluster.requests_since = oldest.revision;
+        }
+        cluster.requests.push_back(Arc::new(ClusterRequest {
+            request_id,
+            what,
+            revision: self.applied.revision(),
+            subject,
+            changed: !done.events.is_empty(),
+        }));
         Ok(done)
+    }
+
+    /// Whether a conflicting request was answered after `started`, or may have been.
+    fn is_overtaken(&self, started: Revision, what: &str, subject: &Subject) -> bool {
+        let mut conflicts = self.cluster.requests.iter().filter(|request| {
+            request.revision > started && request.what != what && request.subject.overlaps(subject)
+        });
+
+        // Only a real change overtakes a revocation. Otherwise a stolen operator certificate could
+        // fend it off with a stream of no-op requests.
+        if subject.revokes {
+            conflicts.any(|request| request.changed)
+        } else {
+            conflicts.next().is_some() || started < self.cluster.requests_since
+        }
     }
 
     /// The earlier request with the id of this change.
     pub(crate) fn cluster_request(&self, change: &Change) -> Option<&Arc<ClusterRequest>> {
+        if change.request_id.is_empty() {
+            return None;
+        }
+
         let mut requests = self.cluster.requests.iter();
         requests.find(|request| request.request_id == change.request_id)
     }

@@ -35,8 +35,10 @@ pub(crate) struct ClusterState {
     /// The allowed namespaces of each service. An entry can be older than its service, and stays
     /// until the service is forgotten.
     pub(crate) allowed: OrdMap<ServiceName, Allowed>,
-    /// The last requests about sources and identities that had an id, newest last.
+    /// The last requests about sources and identities, newest last.
     pub(crate) requests: VecDeque<Arc<ClusterRequest>>,
+    /// `requests` is complete after this revision.
+    pub(crate) requests_since: Revision,
 }
 
 /// A request that belongs to no service, and was carried out. It may have changed nothing.
@@ -45,4 +47,24 @@ pub(crate) struct ClusterRequest {
     pub(crate) request_id: RequestId,
     /// A description of the request, for example "remove source east".
     pub(crate) what: String,
+    pub(crate) revision: Revision,
+    pub(crate) subject: Subject,
+    pub(crate) changed: bool,
+}
+
+/// What a [`ClusterRequest`] is about. Requests with overlapping subjects can undo each other.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Subject {
+    /// The service in which a namespace is allowed or denied.
+    pub(crate) service: Option<ServiceName>,
+    /// Identities or namespaces.
+    pub(crate) names: Vec<String>,
+    /// Whether the request revokes these identities.
+    pub(crate) revokes: bool,
+}
+
+impl Subject {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        self.service == other.service && self.names.iter().any(|name| other.names.contains(name))
+    }
 }

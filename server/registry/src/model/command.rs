@@ -108,6 +108,9 @@ pub struct Register {
     pub at_ms: u64,
     /// See [`KnownRoute`].
     pub known_route: Option<Box<KnownRoute>>,
+    /// The registry's revision just before the request was sent. It's rejected if the instance may
+    /// have registered since. `None` skips the check.
+    pub started: Option<Revision>,
 }
 
 /// The newest route of a service that an instance received from another cluster.

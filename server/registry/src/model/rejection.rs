@@ -214,6 +214,15 @@ pub enum Rejection {
         now: String,
     },
 
+    /// The request was delayed, and applying it now could undo a newer change.
+    #[error(
+        "the request to {what} was overtaken by a newer change, and had no effect; retry it if it's still needed"
+    )]
+    Overtaken {
+        /// A description of the request.
+        what: String,
+    },
+
     /// A repeated request was carried out before, and a later change has undone it.
     #[error(
         "request {request_id:?} ({what}) was carried out before, and a later change has undone it. Nothing was changed now. To do it again, use a new id"
@@ -306,7 +315,7 @@ pub enum Rejection {
     /// Some replicas run a release that does not know the command.
     #[error(
         "this needs cluster version {needed}, and the cluster has version {current}: run the same \
-         release on all replicas first"
+         release on all replicas, then finalize the upgrade"
     )]
     ClusterVersion {
         /// The lowest version in which the command may be used.
@@ -388,6 +397,7 @@ impl Rejection {
             Self::RevisionMismatch { .. }
             | Self::Superseded { .. }
             | Self::Undone { .. }
+            | Self::Overtaken { .. }
             | Self::OtherLeader
             | Self::StartedTooEarly { .. } => RefusalKind::Outdated,
             Self::TooFewReady(_)

@@ -3,6 +3,7 @@
 pub mod address_index;
 mod cluster;
 pub mod cluster_version;
+pub(crate) mod outcome_hash;
 pub mod rollouts;
 mod sources;
 
@@ -12,10 +13,11 @@ use imbl::OrdMap;
 
 use crate::model::cluster_changes::ClusterState;
 use crate::model::name::ServiceName;
-use crate::model::revision::Position;
+use crate::model::revision::{Position, Revision};
 use crate::model::service::Service;
 use crate::model::state::address_index::Addresses;
 use crate::model::state::cluster_version::FIRST;
+use crate::model::state::outcome_hash::OutcomeHash;
 use crate::model::state::rollouts::Rollouts;
 use crate::model::view::ServiceView;
 
@@ -25,6 +27,10 @@ use crate::model::view::ServiceView;
 pub struct Registry {
     pub(crate) applied: Position,
     pub(crate) cluster_version: u32,
+    pub(crate) outcome_hash: OutcomeHash,
+    /// The newest lease whose instance was removed. It keeps a delayed registration from bringing
+    /// an instance back, without a tombstone for each one.
+    pub(crate) newest_ended_lease: Revision,
     pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
     pub(crate) addresses: Addresses,
     pub(crate) cluster: Arc<ClusterState>,
@@ -36,6 +42,8 @@ impl Default for Registry {
         Self {
             applied: Position::default(),
             cluster_version: FIRST,
+            outcome_hash: OutcomeHash::default(),
+            newest_ended_lease: Revision::default(),
             services: OrdMap::new(),
             addresses: Addresses::default(),
             cluster: Arc::default(),
@@ -58,6 +66,7 @@ impl Registry {
             "applied {at:?} after {:?}",
             self.applied
         );
+        self.outcome_hash.advance(self.applied.index, at.index);
         self.applied = at;
     }
 

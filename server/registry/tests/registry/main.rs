@@ -30,5 +30,6 @@ mod shift;
 mod snapshot;
 mod sources;
 mod steps;
+mod stored_log;
 mod teardown;
 mod world;

@@ -401,6 +401,7 @@ fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
         ttl: Default::default(),
         at_ms: 0,
         known_route: Some(Box::new(known_route)),
+        started: None,
     };
     world.ask(&Command::Register(report)).unwrap();
     world.grow("s", "v2", 1);

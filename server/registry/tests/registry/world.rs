@@ -273,6 +273,7 @@ pub(crate) fn register_spec(of: &str, spec: InstanceSpec) -> Command {
         ttl: Ttl::default(),
         at_ms: 1_700_000_000_000,
         known_route: None,
+        started: None,
     })
 }
 

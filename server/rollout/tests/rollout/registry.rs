@@ -121,6 +121,7 @@ impl Log {
             ttl: Default::default(),
             at_ms: self.now_ms,
             known_route: None,
+            started: None,
         }));
     }
 

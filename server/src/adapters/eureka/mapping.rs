@@ -136,6 +136,7 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
         ttl: ttl(info.lease_info.unwrap_or_default())?,
         at_ms: 0,
         known_route: None,
+        started: None,
     })
 }
 

@@ -3,12 +3,12 @@
 use tonic::{Request, Response, Status};
 use trimtab_proto::v1::cluster_server::Cluster;
 use trimtab_proto::v1::{
-    AddReplicaRequest, AddReplicaResponse, GetReplicaIdRequest, GetReplicaIdResponse,
-    ListClientsRequest, ListClientsResponse, ListRevokedRequest, ListRevokedResponse,
-    PromoteReplicaRequest, PromoteReplicaResponse, ReadmitReplicaRequest, ReadmitReplicaResponse,
-    RemoveReplicaRequest, RemoveReplicaResponse, RevokeRequest, RevokeResponse,
-    SaveSnapshotRequest, StatusRequest, StatusResponse, TestWebhookRequest, TestWebhookResponse,
-    TransferLeadershipRequest, TransferLeadershipResponse,
+    AddReplicaRequest, AddReplicaResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse,
+    GetReplicaIdRequest, GetReplicaIdResponse, ListClientsRequest, ListClientsResponse,
+    ListRevokedRequest, ListRevokedResponse, PromoteReplicaRequest, PromoteReplicaResponse,
+    ReadmitReplicaRequest, ReadmitReplicaResponse, RemoveReplicaRequest, RemoveReplicaResponse,
+    RevokeRequest, RevokeResponse, SaveSnapshotRequest, StatusRequest, StatusResponse,
+    TestWebhookRequest, TestWebhookResponse, TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use trimtab_registry::text::Identity;
 
@@ -115,6 +115,13 @@ impl Cluster for ClusterService {
             .transfer_leadership(client, request.into_inner())
             .await?;
         Ok(Response::new(response))
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        _request: Request<FinalizeUpgradeRequest>,
+    ) -> Result<Response<FinalizeUpgradeResponse>, Status> {
+        Ok(Response::new(self.parts.cluster.finalize_upgrade().await?))
     }
 
     async fn revoke(

@@ -260,6 +260,7 @@ impl Peer for PeerService {
             is_stopping: parts.cluster.stop.is_cancelled(),
             leader_if_current: parts.cluster.raft.leader_if_current(),
             cluster_version: SUPPORTED,
+            outcome_hashes: parts.cluster.raft.registry().outcome_hashes().into(),
             ..parts.callers.poller.answer(&request)
         }))
     }

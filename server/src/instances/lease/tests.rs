@@ -76,6 +76,7 @@ fn registration(zone: &str, service: &str, id: &str) -> Register {
         ttl: Ttl::from_millis(TTL.as_millis() as u64).unwrap(),
         at_ms: 0,
         known_route: None,
+        started: None,
     }
 }
 

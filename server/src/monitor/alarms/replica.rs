@@ -22,6 +22,7 @@ const BLOCKED_ALARM: Duration = Duration::from_secs(2);
 pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     alarms.extend(diverged(&monitor.cluster.raft.status().borrow()));
+    alarms.extend(state_diverged(monitor));
     alarms.extend(other_clusters::alarm(monitor));
     alarms.extend(overloaded(monitor));
     alarms.extend(disk_slow(monitor));
@@ -38,6 +39,7 @@ pub(in crate::monitor) fn for_services(monitor: &Monitor, possibly_stale: bool) 
     let alarms = [
         possibly_stale.then(|| stale(monitor.cluster.id)),
         diverged(&consensus),
+        state_diverged(monitor),
         other_clusters::alarm(monitor),
         overloaded(monitor),
         disk_slow(monitor),
@@ -74,6 +76,22 @@ fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
     Some(Alarm {
         advice: advice.to_owned(),
         ..alarm(AlarmKind::LogsDiverged, message)
+    })
+}
+
+fn state_diverged(monitor: &Monitor) -> Option<Alarm> {
+    let id = monitor.cluster.id;
+    let other = *monitor.cluster.diverged_peers.lock().first()?;
+
+    let message = format!(
+        "replicas {id} and {other} applied the same log with different results, and may serve \
+         different routes"
+    );
+    let advice = "Pause deploys and don't finalize an upgrade. To recover, see \
+                  docs/guides/recovery.md#replicas-have-different-state";
+    Some(Alarm {
+        advice: advice.to_owned(),
+        ..replica_alarm(id, AlarmKind::StateDiverged, message)
     })
 }
 

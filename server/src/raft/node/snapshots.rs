@@ -1,5 +1,7 @@
 //! Decides when to take a snapshot, and installs snapshots of the leader.
 
+use std::time::Duration;
+
 use raft::ProgressState;
 use raft::eraftpb::SnapshotMetadata;
 
@@ -14,16 +16,25 @@ const SMALL_BYTES_MAX: u64 = 1 << 20;
 /// memory and restart time.
 const LOG_PARTS: u64 = 4;
 
+/// Even a quiet cluster takes snapshots this often. If a replica crashes and restarts as a newer
+/// release, whatever isn't in a snapshot is replayed under that release's rules.
+pub(super) const SNAPSHOT_TICKS: usize = ticks_in(Duration::from_secs(5 * 60));
+
 impl Replica {
+    /// Makes the periodic snapshot due now.
+    pub(in crate::raft) fn request_snapshot(&mut self) {
+        self.ticks_to_snapshot = 0;
+    }
+
     /// The content of a snapshot to encode, if one is due.
     pub fn due_snapshot(&self) -> Option<SnapshotJob> {
         let new_entries = self.applied().saturating_sub(self.snapshot_index());
         let last_bytes = self.snapshot_bytes();
         let has_grown_enough =
             last_bytes < SMALL_BYTES_MAX || self.log_bytes_since_snapshot >= last_bytes / LOG_PARTS;
-        let is_regular =
-            new_entries >= self.snapshot_every && has_grown_enough && !self.sends_snapshot();
-        let is_due = is_regular
+        let is_regular = new_entries >= self.snapshot_every && has_grown_enough;
+        let is_periodic = self.ticks_to_snapshot == 0;
+        let is_due = (is_regular || is_periodic) && !self.sends_snapshot()
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
             || self.node.store().is_newer_wanted();
 
@@ -84,6 +95,7 @@ impl Replica {
             compaction.base,
         );
         self.log_bytes_since_snapshot = log.bytes_after(index);
+        self.ticks_to_snapshot = SNAPSHOT_TICKS;
     }
 
     /// Takes a snapshot message together with its content, decoded by `read_message`. Decoding a

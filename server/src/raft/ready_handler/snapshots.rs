@@ -75,6 +75,21 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         })
     }
 
+    /// Whether a task's result is still outstanding.
+    pub(in crate::raft) fn is_snapshot_task_running(&self) -> bool {
+        self.snapshots.running.is_some()
+    }
+
+    /// The task that snapshots everything applied so far, for a replica that's shutting down.
+    pub(in crate::raft) fn final_snapshot_task(&mut self) -> Option<SnapshotTask> {
+        while let Some(message) = self.snapshots.unsent.pop_front() {
+            self.replica.report_snapshot(message.to, false);
+        }
+
+        self.replica.request_snapshot();
+        self.due_snapshot_task()
+    }
+
     /// The next message that waits for its snapshot, and the file of that snapshot.
     fn next_unsent(&mut self) -> Option<(Message, SnapshotFile)> {
         while let Some(message) = self.snapshots.unsent.pop_front() {

@@ -3,8 +3,8 @@
 //!
 //! Replicas of several releases form one cluster during an upgrade. An older release ignores fields
 //! that it does not know, and cannot apply commands that it does not know. So the cluster has a
-//! version: the highest that all members support. It is part of the replicated state. It rises when
-//! the leader writes [`Command::SetClusterVersion`]. From then on older releases refuse to start.
+//! version, which is part of the replicated state. When an operator finalizes an upgrade,
+//! [`Command::SetClusterVersion`] raises it, and older releases refuse to start from then on.
 //!
 //! To add a command or a field, increment [`SUPPORTED`], unless it was incremented since the last
 //! release. Return the new version from [`Command::cluster_version`]. Check
@@ -21,8 +21,7 @@ use crate::model::state::Registry;
 /// The highest cluster version that this release supports.
 pub const SUPPORTED: u32 = 1;
 
-/// The version of a new cluster. The leader soon raises it to the highest version that all members
-/// support.
+/// The version of a new cluster. Its founders may be running different releases.
 pub(crate) const FIRST: u32 = 1;
 
 impl Command {

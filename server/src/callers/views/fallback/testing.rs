@@ -80,6 +80,7 @@ impl Catalog {
             ttl: Ttl::default(),
             at_ms: 1_700_000_000_000,
             known_route: None,
+            started: None,
         }))
     }
 

@@ -141,6 +141,7 @@ impl System {
                     ttl: Ttl::default(),
                     at_ms: self.now_ms,
                     known_route: None,
+                    started: None,
                 });
                 apply(&mut self.registry, &command);
             }

@@ -57,3 +57,23 @@ fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
     let last_gap = ROUNDS * EVERY - taken.last().expect("some");
     assert!(last_gap * 4 <= ROUNDS * EVERY + 3 * EVERY, "{last_gap}");
 }
+
+#[test]
+fn quiet_replica_takes_a_periodic_snapshot_only_if_it_has_new_entries() {
+    let mut cluster = Cluster::new(1, 10_000, 0);
+    cluster.elect(1);
+    assert!(cluster.at(1).due_snapshot().is_none());
+
+    for is_due in [true, false] {
+        for _ in 0..SNAPSHOT_TICKS {
+            cluster.at(1).tick();
+        }
+
+        let job = cluster.at(1).due_snapshot();
+        assert_eq!(job.is_some(), is_due);
+        if let Some(job) = job {
+            let compaction = cluster.at(1).compaction(job.metadata(), 1).unwrap();
+            cluster.at(1).compacted(compaction.unwrap());
+        }
+    }
+}
