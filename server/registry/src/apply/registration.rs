@@ -395,7 +395,8 @@ fn settle_route(
 
     match older_guess.as_ref().or(known) {
         Some(known) if takes_effect(service, asked.at_ms, known) => {
-            recover(service, at, asked.at_ms, known);
+            let reporter = &asked.instance.registered_by;
+            recover(service, at, asked.at_ms, known, reporter);
         }
         _ if service.route.is_none() => {
             for instance in instances {
@@ -479,10 +480,11 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
         kind: ChangeKind::Created,
         restored: None,
     };
-    let change = Change {
+    let mut change = Change {
         at_ms,
         ..Change::default()
     };
+    change.author.identity = instance.registered_by().clone();
     service.set_route(at, new, &change);
 }
 

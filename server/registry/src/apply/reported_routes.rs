@@ -26,6 +26,7 @@ use crate::model::policy::RoutePolicy;
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::{NewRoute, Service};
+use crate::model::text::Identity;
 
 /// How long after the first registration of a service a reported route can replace the first one.
 /// All instances of a lost cluster register again as soon as they reach the new one.
@@ -101,11 +102,19 @@ fn can_have_groups(service: &Service, route: &Route) -> bool {
 /// Makes a reported route the first route of the service. Removes the replaced
 /// route from the history: a rollback to it would give the traffic to a dark
 /// group.
-pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &KnownRoute) {
+pub(crate) fn recover(
+    service: &mut Service,
+    at: Revision,
+    at_ms: u64,
+    known: &KnownRoute,
+    reporter: &Identity,
+) {
     let mut change = Change {
         at_ms,
         ..Change::default()
     };
+    change.author.identity = reporter.clone();
+
     // Reports are accepted for a fixed time after the first change in the history. The recovered
     // route keeps the earlier time, because otherwise each report would extend that period.
     if let Some(first) = service.history.back() {

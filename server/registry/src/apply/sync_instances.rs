@@ -438,7 +438,7 @@ fn restore(
 ) {
     let before = service.known_route.clone();
     if takes_effect(service, asked.at_ms, &known.route) {
-        recover(service, at, asked.at_ms, &known.route);
+        recover(service, at, asked.at_ms, &known.route, &asked.identity);
     } else {
         service.remember_report(&known.route);
     }

@@ -10,6 +10,7 @@ use trimtab_registry::rejection::{Missing, Rejection};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
+use trimtab_registry::text::Identity;
 
 use crate::world::*;
 
@@ -373,6 +374,24 @@ pub(crate) fn register_knowing(in_group: &str, id: &str, known: KnownRoute) -> C
     };
     asked.known_route = Some(Box::new(known));
     Command::Register(asked)
+}
+
+#[test]
+fn history_records_the_identity_behind_a_first_or_reported_route() {
+    let mut world = World::with(&[]);
+    let reported = known(7, 900, &[("v2", 10_000)]);
+    for (name, known_route) in [("v1", None), ("v2", Some(Box::new(reported)))] {
+        let identity = Identity::parse(&format!("spiffe://corp/{name}")).unwrap();
+        let Command::Register(mut request) = register("s", name, name) else {
+            panic!("not a registration");
+        };
+        request.instance.registered_by = identity.clone();
+        request.known_route = known_route;
+        world.ask(&Command::Register(request)).unwrap();
+
+        let service = world.registry.service(&service("s")).unwrap();
+        assert_eq!(service.history().next().unwrap().author.identity, identity);
+    }
 }
 
 #[test]
