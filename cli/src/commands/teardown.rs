@@ -44,6 +44,7 @@ It cannot stop instances of Eureka's API either.
 Refused while the group has weight or calls in flight, while a caller has not confirmed the route,
 or if the group was called within --quiet. --force overrules these checks, except the one for
 weight. If the service has only this group, --force overrules that too, and ends the service.
+That deletes its history, so it requires the operator role.
 
 Also rejected while the release that replaced the group has an alarm or didn't pass its latest bake,
 because a rollback would need the group. --ignore-alarms overrules only this check. A bake that is

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tonic::Status;
 use tracing::debug;
-use trimtab_registry::command::{Command, SteerRollout, Target};
+use trimtab_registry::command::{Command, SteerRollout, Target, Teardown};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::Outcome;
-use trimtab_registry::rejection::RolloutRefusal;
+use trimtab_registry::rejection::{Missing, Rejection, RolloutRefusal};
 use trimtab_registry::rollout::Rollout;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
@@ -137,13 +137,55 @@ fn authorize(
             }
             pin_rollout(request, newest.map(Arc::as_ref))
         }
-        Command::Teardown(request) => require_service(&request.service),
+        Command::Teardown(request) => {
+            require_service(&request.service)?;
+            require_service_survives(deployer, registry, request)
+        }
         Command::AdjustInstance(request) => require_service(&request.service),
         _ => Err(Status::permission_denied(format!(
             "{} cannot make this change: it needs operator/NAME",
             deployer.name()
         ))),
     }
+}
+
+/// Denies a teardown that could end the service, which deletes its history just as `forget` does.
+fn require_service_survives(
+    deployer: &ClientConnection,
+    registry: &Registry,
+    request: &mut Teardown,
+) -> Result<(), Status> {
+    if !request.change.force || request.predecessors {
+        return Ok(());
+    }
+
+    let name = &request.service;
+    let service = registry
+        .service(name)
+        .ok_or_else(|| from_rejection(Missing::Service(name.clone()).into()))?;
+    if service.weight(&request.group) > 0 {
+        let message = format!(
+            "{} may not tear down {} while it has weight: ending {name} requires operator/NAME",
+            deployer.name(),
+            request.group
+        );
+        return Err(deployer.refusal("Change", Some(name.as_str()), message));
+    }
+
+    // Pin the route that was checked, or a concurrent switch could give the group weight before
+    // the teardown is applied. An older revision is left for the state machine to reject.
+    let current = service.route_revision();
+    let expected = *request.expected.get_or_insert(current);
+    if expected > current {
+        let last = service.history().next();
+        return Err(from_rejection(Rejection::RevisionMismatch {
+            service: name.clone(),
+            expected,
+            current,
+            last: last.map_or_else(String::new, ToString::to_string),
+        }));
+    }
+    Ok(())
 }
 
 fn is_for_sources(command: &Command) -> bool {

@@ -101,6 +101,25 @@ fn deployer_changes_its_services_and_reaches_no_others() {
 }
 
 #[test]
+fn only_an_operator_can_end_a_service_with_a_forced_teardown() {
+    let registry = start_secure(&[]);
+    let _instance = registry.register("cart", "v1", "a", "127.0.0.1:9001");
+
+    let teardown = "teardown cart v1 --force --output=json";
+    for flag in ["--dry-run", "--no-wait"] {
+        let arguments = Vec::from_iter(teardown.split(' ').chain([flag]));
+        let denied = registry.run_as("deployer/cart", &arguments);
+        denied.assert_error(1, "permission_denied");
+    }
+    expect(
+        &registry,
+        "operator/ann",
+        0,
+        &format!("{teardown} --no-wait"),
+    );
+}
+
+#[test]
 fn backup_job_saves_a_snapshot_and_does_nothing_else() {
     let registry = start_secure(&[]);
     let file = registry.beside("registry.snap");
