@@ -30,8 +30,8 @@ pub const DRAINS_MAX: usize = 1_000;
 /// The maximum number of answered operator requests that a service remembers.
 /// If there are more than 10,000 services, each service remembers fewer.
 pub const REQUESTS_MAX: usize = 100;
-/// The maximum number of rollouts that are live or wait for a teardown.
-pub const OPEN_ROLLOUTS_MAX: usize = 1_000;
+/// The maximum number of rollouts that are live or can still step back.
+pub const ANALYZED_ROLLOUTS_MAX: usize = 1_000;
 /// The maximum number of ended rollouts that are kept for a service.
 pub const ENDED_ROLLOUTS_MAX: usize = 10;
 /// The maximum number of ended rollouts that are kept for all services together.

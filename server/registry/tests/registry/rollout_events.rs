@@ -1,6 +1,7 @@
 //! What other commands do to a rollout, and what a rollout forbids.
 
 use trimtab_registry::command::{Change, Command, StartRollout, SteerRollout};
+use trimtab_registry::limits::{ANALYZED_ROLLOUTS_MAX, GROUPS_MAX};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Cause, Move, Plan, State};
@@ -203,6 +204,65 @@ fn teardown_after_the_end_is_cancelled_when_the_control_gets_calls_again() {
     world.ask(&steer(Action::PromoteAll)).unwrap();
     assert!(world.rollout().awaits_teardown);
     world.retry(canary("v1", 100)).unwrap();
+    assert_eq!(world.registry.rollouts().open().len(), 0);
+}
+
+/// Ships `count` releases with a teardown timer, stopping each one once it has been replaced.
+fn ship_with_timers(world: &mut World, name: &str, count: usize) {
+    let mut previous = world.register(name, "v0", &format!("{name}-v0"));
+    for number in 1..=count {
+        let release = format!("v{number}");
+        let lease = world.register(name, &release, &format!("{name}-{release}"));
+
+        let mut request = asked(&[(name, release.as_str())]);
+        request.plan.teardown_after_seconds = Some(86_400);
+        world.ask(&Command::StartRollout(request)).unwrap();
+        let promote = steering(name, Action::PromoteAll, change());
+        world.ask(&Command::SteerRollout(promote)).unwrap();
+
+        world.ask(&deregister(previous)).unwrap();
+        previous = lease;
+    }
+}
+
+#[test]
+fn teardown_timers_do_not_count_toward_the_rollout_limit() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    for number in 0..ANALYZED_ROLLOUTS_MAX / 20 {
+        ship_with_timers(&mut world, &format!("busy{number}"), 20);
+    }
+    assert_eq!(
+        world.registry.rollouts().open().len(),
+        ANALYZED_ROLLOUTS_MAX
+    );
+    world.ask(&start(&[("s", "v2")])).unwrap();
+}
+
+#[test]
+fn teardown_timers_of_removed_groups_do_not_accumulate() {
+    let mut world = World::with(&[]);
+    ship_with_timers(&mut world, "s", GROUPS_MAX + 20);
+    assert_eq!(world.registry.rollouts().open().len(), GROUPS_MAX - 1);
+}
+
+#[test]
+fn forgetting_a_service_drops_its_teardown_timers() {
+    let mut world = World::with(&[]);
+    ship_with_timers(&mut world, "s", 3);
+    world.remove("s", &["s-v3"]);
+    world.ask(&forget(&["s"])).unwrap();
+    assert_eq!(world.registry.rollouts().open().len(), 0);
+}
+
+#[test]
+fn live_rollout_is_dropped_when_its_last_service_is_forgotten() {
+    let mut world = two_services();
+    world.remove("t", &["t-a", "t-b"]);
+    world.ask(&forget(&["t"])).unwrap();
+    assert!(world.rollout().is_live());
+
+    world.remove("s", &["v1-0", "v1-1", "v2-0", "v2-1"]);
+    world.ask(&forget(&["s"])).unwrap();
     assert_eq!(world.registry.rollouts().open().len(), 0);
 }
 

@@ -17,7 +17,7 @@ use trimtab_proto::internal::v1::{
 };
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::instance::LeaseKey;
-use trimtab_registry::limits::OPEN_ROLLOUTS_MAX;
+use trimtab_registry::limits::ANALYZED_ROLLOUTS_MAX;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
@@ -84,7 +84,7 @@ impl PeerService {
                 ))
             }
             Query::Checkpoints(request) => {
-                let ids = &request.ids[..request.ids.len().min(OPEN_ROLLOUTS_MAX)];
+                let ids = &request.ids[..request.ids.len().min(ANALYZED_ROLLOUTS_MAX)];
                 let checkpoints = rollouts::own_checkpoints(&parts.monitor, ids);
                 Answer::Checkpoints(RolloutCheckpointsResponse { checkpoints })
             }

@@ -7,6 +7,7 @@ use crate::apply::rollout::by_operator;
 use crate::model::command::{Change, Rollback, RollbackTarget, Shift, Target, Undo};
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
+use crate::model::name::ServiceName;
 use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::outcome::{Done, Routed};
 use crate::model::rejection::percent;
@@ -180,10 +181,29 @@ impl Registry {
                 Event::ServiceEnded(service, _) => {
                     self.interrupt_bake(at, service, "the service has ended", &Change::default());
                     self.rollouts.drop_closed(service, 0);
+                    self.drop_orphaned_rollouts(service);
                 }
                 Event::RouteChanged(change) => self.follow(at, change),
                 _ => {}
             }
+        }
+    }
+
+    /// Drops an ended service's rollouts, except those shared with a service that still exists.
+    fn drop_orphaned_rollouts(&mut self, ended: &ServiceName) {
+        let has_ended = |canary: &Canary| {
+            self.service(&canary.service)
+                .is_none_or(|service| service.route().is_none())
+        };
+        let orphaned: Vec<_> = self
+            .rollouts
+            .of_service(ended)
+            .filter(|rollout| rollout.canaries.iter().all(has_ended))
+            .map(|rollout| rollout.id)
+            .collect();
+
+        for id in orphaned {
+            self.rollouts.remove(id);
         }
     }
 

@@ -10,7 +10,8 @@ use crate::apply::shift::check_groups;
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{NewCanary, StartRollout, Target};
 use crate::model::event::Event;
-use crate::model::limits::OPEN_ROLLOUTS_MAX;
+use crate::model::limits::ANALYZED_ROLLOUTS_MAX;
+use crate::model::name::ServiceName;
 use crate::model::notice::Verb;
 use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::{DeployRefusal, Rejection, RolloutRefusal};
@@ -101,6 +102,9 @@ impl Registry {
 
         let mut done = self.replace_rollouts(at, asked)?;
         self.check_room_for_rollout()?;
+        for canary in &asked.canaries {
+            self.cancel_obsolete_teardowns(&canary.service);
+        }
 
         let mut canaries = asked
             .canaries
@@ -128,13 +132,42 @@ impl Registry {
         Ok(self.finish(at, rollout, done))
     }
 
+    /// Cancels the teardown timers whose controls are already gone. No two timers share a control,
+    /// so the group limit also bounds the number of timers.
+    fn cancel_obsolete_teardowns(&mut self, service: &ServiceName) {
+        let obsolete: Vec<_> = self
+            .rollouts
+            .of_service(service)
+            .filter(|rollout| rollout.awaits_teardown && !self.has_remaining_control(rollout))
+            .cloned()
+            .collect();
+
+        for mut rollout in obsolete {
+            Arc::make_mut(&mut rollout).awaits_teardown = false;
+            self.rollouts.store(rollout);
+        }
+    }
+
+    fn has_remaining_control(&self, rollout: &Rollout) -> bool {
+        rollout.canaries.iter().any(|canary| {
+            // A group created after the rollout is a different release under a reused name.
+            canary
+                .controls
+                .iter()
+                .filter_map(|name| self.service(&canary.service)?.group(name))
+                .any(|group| group.created < rollout.id)
+        })
+    }
+
     pub(super) fn check_room_for_rollout(&self) -> Result<(), Rejection> {
-        if self.rollouts.open().len() < OPEN_ROLLOUTS_MAX {
+        // Teardown timers don't count: they can run for weeks, and would block other services.
+        let analyzed = self.rollouts.open().filter(|rollout| rollout.is_judged());
+        if analyzed.count() < ANALYZED_ROLLOUTS_MAX {
             return Ok(());
         }
         Err(Rejection::Full {
             what: "the number of live rollouts".to_owned(),
-            bound: OPEN_ROLLOUTS_MAX as u64,
+            bound: ANALYZED_ROLLOUTS_MAX as u64,
             remedy: "wait until one ends".to_owned(),
             verb: Some(Verb::ListRollouts),
         })

@@ -71,7 +71,7 @@ impl Rollouts {
         if self.closed.len() > ENDED_ROLLOUTS_TOTAL_MAX
             && let Some((oldest, _)) = self.closed.get_min()
         {
-            self.remove_closed(*oldest);
+            self.remove(*oldest);
         }
     }
 
@@ -82,7 +82,7 @@ impl Rollouts {
             .filter(|rollout| !rollout.is_open());
         let ids: Vec<Revision> = closed.skip(keep).map(|rollout| rollout.id).collect();
         for id in ids {
-            self.remove_closed(id);
+            self.remove(id);
         }
     }
 
@@ -104,8 +104,8 @@ impl Rollouts {
         target_map.insert(id, rollout);
     }
 
-    fn remove_closed(&mut self, id: Revision) {
-        let Some(rollout) = self.closed.remove(&id) else {
+    pub(crate) fn remove(&mut self, id: Revision) {
+        let Some(rollout) = self.closed.remove(&id).or_else(|| self.open.remove(&id)) else {
             return;
         };
         for canary in &rollout.canaries {
