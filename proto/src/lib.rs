@@ -9,6 +9,7 @@ mod display;
 mod getters;
 mod rule;
 mod status;
+mod visible_groups;
 
 pub mod calls;
 pub mod digest;

@@ -32,7 +32,8 @@ After a change of the route, OBSERVED is `settling` until all counted calls are
 newer than the change. P50 is the median latency, and P99 the 99th percentile, both accurate to
 about a third.
 
-A group or a service without instances is shown as gone, and hidden after a day.
+A group or a service without instances is shown as gone, and hidden after a day. Only the three most
+recently stopped groups are shown, but a group with weight, a rule or traffic is never hidden.
 
 Examples:
   trimtab status                              all services
@@ -46,7 +47,7 @@ pub(crate) struct StatusArgs {
     /// The service [default: all]
     service: Option<String>,
 
-    /// Also show services and groups without instances for more than a day
+    /// Also show the stopped services and groups that are hidden by default
     #[arg(long)]
     all: bool,
 

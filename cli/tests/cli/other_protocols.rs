@@ -14,7 +14,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
-use trimtab_tests::eventually::WAIT_TIMEOUT;
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 use trimtab_tests::harness::Harness;
 use trimtab_tests::registry::Registry;
 
@@ -188,6 +188,31 @@ pub(crate) fn metrics(registry: &Registry) -> String {
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     answer
+}
+
+#[test]
+fn older_stopped_releases_are_hidden_from_status_and_metrics() {
+    let registry = start_with_all_ports();
+    let mut serving = registry.register("catalog", "v1", "v1", "127.0.0.1:9041");
+    for (group, port) in ["v2", "v3", "v4", "v5"].into_iter().zip(9042..) {
+        let next = registry.register("catalog", group, group, &format!("127.0.0.1:{port}"));
+        registry.json(&["switch", "catalog", group]);
+        assert_eq!(std::mem::replace(&mut serving, next).terminate(), Some(0));
+    }
+
+    wait_until("metrics for every group except v1", || {
+        let text = metrics(&registry);
+        let has_series = |group: &str| text.contains(&format!("group=\"{group}\""));
+        (!has_series("v1") && has_series("v2") && has_series("v5")).then_some(())
+    });
+
+    let status = registry.print(&["status", "catalog"]);
+    assert!(
+        !status.contains("\nv1 ") && status.contains("\nv2 "),
+        "{status}"
+    );
+    let all = registry.print(&["status", "catalog", "--all"]);
+    assert!(all.contains("\nv1 "), "{all}");
 }
 
 const HTTP2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -10,7 +10,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::plural::counted;
 
-use super::{HIDDEN_AFTER, error_cell, rollout_line};
+use super::{error_cell, rollout_line};
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
 use crate::output::route::route_line;
@@ -22,8 +22,8 @@ use crate::output::{alarm, route, rules};
 /// The maximum number of instances or statuses in one list.
 const LIST_LENGTH_MAX: usize = 5;
 
-/// Shows the status of a service. `all` also shows groups that have had no instance for more than a
-/// day. `uses_tls` says whether this command connects with TLS.
+/// Shows the status of a service. `all` also shows the stopped groups that are hidden by default.
+/// `uses_tls` says whether this command connects with TLS.
 pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> String {
     header(status)
         + &groups(status, all)
@@ -61,13 +61,12 @@ fn header(status: &DescribeResponse) -> String {
 
 /// Shows the table of the groups, and the notes below it.
 fn groups(status: &DescribeResponse, all: bool) -> String {
-    let is_hidden = |group: &&GroupStatus| {
-        let is_long_gone = group
-            .gone_for()
-            .is_some_and(|gone_for| gone_for >= HIDDEN_AFTER);
-        is_long_gone && group.intended_basis_points == 0 && !all
+    let shown: Vec<_> = if all {
+        status.groups.iter().collect()
+    } else {
+        status.visible_groups()
     };
-    let (hidden, shown): (Vec<_>, Vec<_>) = status.groups.iter().partition(is_hidden);
+    let hidden = status.groups.len() - shown.len();
     let mut text = group_table(&shown, status);
 
     if status.no_instance_calls > 0 {
@@ -94,9 +93,9 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
         }
     }
 
-    if !hidden.is_empty() {
-        let hidden = format_count(hidden.len() as u64);
-        let note = format!("groups without instances for more than a day: {hidden}; see --all");
+    if hidden > 0 {
+        let hidden = format_count(hidden as u64);
+        let note = format!("stopped groups not shown: {hidden}; see --all");
         text.push_str(&wrapped("note:", FAINT, &note));
     }
     text
@@ -424,6 +423,7 @@ fn format_latency(latency: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use trimtab_proto::HIDDEN_AFTER;
     use trimtab_proto::v1::ThirdPartyCaller;
 
     use super::*;
@@ -500,7 +500,7 @@ note: latency is unknown, because callers report none: v41
         assert!(shown.contains("v43    dark    gone 3 h"), "{shown}");
         status.groups[2].gone_for = HIDDEN_AFTER.try_into().ok();
         let shown = plain(&status, false);
-        let note = "note: groups without instances for more than a day: 1; see --all\n";
+        let note = "note: stopped groups not shown: 1; see --all\n";
         assert!(shown.ends_with(note), "{shown}");
         assert!(plain(&status, true).contains("gone 24 h"));
     }

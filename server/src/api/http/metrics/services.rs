@@ -11,6 +11,7 @@ use std::sync::Arc;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
+use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::internal::v1::{CallTotals, LoadTotals, ServiceLoadTotals, TablePeriod};
 use trimtab_proto::latency::BOUNDS_US;
 use trimtab_proto::v1::{DescribeResponse, GroupStatus};
@@ -214,12 +215,16 @@ impl ServiceMetrics {
 
 impl Collector for ServiceMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        // The most important services come first, because those beyond the limit get no metrics.
         let mut services: Vec<&DescribeResponse> = self.status.services.iter().collect();
+        services.retain(|service| {
+            service.gone_for() < Some(HIDDEN_AFTER) || !service.alarms.is_empty()
+        });
+        let omitted = services.len().saturating_sub(SERVICES_MAX);
+
+        // The most important services come first, because those beyond the limit get no metrics.
         services.sort_by_key(|service| Reverse(Importance::new(service)));
         services.truncate(SERVICES_MAX);
 
-        let omitted = self.status.services.len() - services.len();
         let help = "Services that have no metrics, because there are too many";
         gauges(
             &mut encoder,
@@ -371,14 +376,14 @@ fn encode_alarms_and_rollouts(
     gauges(encoder, "rollout_evidence_ratio", help, evidence)
 }
 
-/// Each group of `services`, with the service that it belongs to.
+/// Each visible group of `services`, with the service that it belongs to.
 fn groups<'a>(
     services: &[&'a DescribeResponse],
 ) -> impl Iterator<Item = (&'a DescribeResponse, &'a GroupStatus)> {
-    services
-        .iter()
-        .copied()
-        .flat_map(|service| service.groups.iter().map(move |group| (service, group)))
+    services.iter().copied().flat_map(|service| {
+        let visible = service.visible_groups();
+        visible.into_iter().map(move |group| (service, group))
+    })
 }
 
 fn service_labels(service: &DescribeResponse) -> Labels {
