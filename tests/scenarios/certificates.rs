@@ -1,23 +1,26 @@
 //! Certificates that expire. Clients and replicas switch to new ones without an interruption. The
 //! registry names clients that have no new certificate.
 
+use std::fs;
 use std::time::{Duration, SystemTime};
 
+use rcgen::{CertificateParams, Issuer, KeyPair, SanType, date_time_ymd};
 use tonic::Code;
 use trimtab_client::Client;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_proto::v1::{
-    DeregisterRequest, GroupWeight, Instance, InstanceStatus, KeepaliveRequest, KnownRoute,
-    LeaseRef, ListServicesRequest, RegisterRequest, Route,
+    AlarmKind, DeregisterRequest, GroupWeight, Instance, InstanceStatus, KeepaliveRequest,
+    KnownRoute, LeaseRef, ListServicesRequest, RegisterRequest, Route,
 };
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::harness::Harness;
 use trimtab_tests::watch_stream::Watch;
-use trimtab_tls::credentials::GRACE_MAX;
+use trimtab_tls::credentials::{CA_FILE, CERTIFICATE_FILE, GRACE_MAX, KEY_FILE, now};
+use trimtab_tls::issue::replace_files;
 
 /// The lifetime of the first certificates. Clients close their connections 8 to 11 seconds after
 /// the issue of these certificates.
@@ -192,6 +195,48 @@ async fn client_leaves_when_the_replica_no_longer_trusts_its_ca() {
     assert!(matches!(last, Kind::GoingAway(_)), "{last:?}");
     cluster.register(1, "catalog", "v1", "a").await;
     staying.follow("catalog", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_of_an_expired_ca_raises_an_alarm_and_leaves_after_the_grace_period() {
+    let cluster = Cluster::start_secure(1).await;
+    let certificates = cluster.certificates();
+    let (replica, cart) = (certificates.of("replica/1"), certificates.of(CART));
+    let current = fs::read_to_string(replica.join(CA_FILE)).expect("read");
+    let old = Issuer::new(
+        CertificateParams::default(),
+        KeyPair::generate().expect("a key"),
+    );
+    let expire_old_ca = |ago: Duration| {
+        let mut root = CertificateParams::default();
+        root.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(now()) - ago;
+        let cas = root.self_signed(old.key()).expect("signed").pem() + &current;
+        for directory in [&replica, &cart] {
+            replace_files(directory, &[(CA_FILE, cas.as_bytes())]).expect("written");
+        }
+    };
+
+    let key = KeyPair::generate().expect("a key");
+    let mut leaf = CertificateParams::default();
+    let uri = "spiffe://trimtab/service/cart".try_into().expect("ASCII");
+    leaf.subject_alt_names.push(SanType::URI(uri));
+    let leaf = leaf.signed_by(&key, &old).expect("signed");
+    fs::write(cart.join(CERTIFICATE_FILE), leaf.pem()).expect("written");
+    fs::write(cart.join(KEY_FILE), key.serialize_pem()).expect("written");
+
+    expire_old_ca(DAY);
+    let mut client = DiscoveryClient::new(cluster.channel_as(1, CART));
+    let list = async || client.list_services(ListServicesRequest::default()).await;
+    let accepted = eventually("the client to be accepted", list, Result::is_ok).await;
+    accepted.expect("a list");
+    let (mut leaving, _) = Watch::open_with(client, "old").await;
+    let status = cluster.operator().cluster_status().await.expect("a status");
+    let kinds: Vec<_> = status.alarms.iter().map(|alarm| alarm.kind()).collect();
+    assert_eq!(kinds, [AlarmKind::CertificateExpiring]);
+
+    expire_old_ca(GRACE_MAX + DAY);
+    let last = leaving.next().await;
+    assert!(matches!(last, Kind::GoingAway(_)), "{last:?}");
 }
 
 /// A registration of an instance of cart in group v1. The address is derived from `host`.

@@ -130,6 +130,11 @@ impl Validity {
         not_after: u64::MAX,
     };
 
+    /// The length of the validity period, in seconds.
+    pub(crate) fn lifetime(self) -> u64 {
+        self.not_after.saturating_sub(self.not_before)
+    }
+
     /// Reads the validity. Returns `None` if the certificate cannot be decoded, or ends before it
     /// begins.
     pub(crate) fn from_der(certificate: &CertificateDer<'_>) -> Option<Validity> {

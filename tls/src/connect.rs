@@ -66,7 +66,9 @@ fn why_server_is_refused(error: &CertificateError) -> String {
         CertificateError::Revoked => "the identity of the server was revoked".to_owned(),
         // The signature is bad if an unknown CA has the same name as a trusted one.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            format!("no CA of {CA_FILE} has signed the certificate of the server")
+            format!(
+                "no CA of {CA_FILE} has signed the certificate of the server, or its CA has expired"
+            )
         }
         error => format!("the certificate of the server is not accepted: {error}"),
     }
@@ -79,7 +81,7 @@ fn why_client_is_refused(alert: &AlertDescription) -> String {
             "the server does not accept {CERTIFICATE_FILE}, because it has expired or is not valid yet, or the clock of the server is wrong"
         ),
         AlertDescription::UnknownCA | AlertDescription::DecryptError => format!(
-            "the server does not accept {CERTIFICATE_FILE}, because it does not know the CA"
+            "the server does not accept {CERTIFICATE_FILE}, because it does not know the CA, or the CA has expired"
         ),
         AlertDescription::CertificateRevoked => format!(
             "the server does not accept {CERTIFICATE_FILE}, because its identity was revoked"

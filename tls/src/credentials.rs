@@ -14,13 +14,15 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 use rustls::client::Resumption;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
+use self::bundle::Bundle;
+pub use self::bundle::CaId;
 use self::files::Files;
 use crate::certificate::{Certificate, CertificateChain, CertificateError, Identity, Validity};
 pub use crate::directory::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
@@ -28,6 +30,7 @@ use crate::path::{self, Usage};
 use crate::provider::PROVIDER;
 use crate::verify::{ClientVerifier, Expected, Expired, Revoked, ServerVerifier};
 
+mod bundle;
 mod files;
 
 /// The environment variable that names the directory.
@@ -67,7 +70,7 @@ struct Settings {
 }
 
 /// Valid contents of the files.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Loaded {
     /// The certificate of this process. Its `not_after` is the expiry of its path to a CA, which is
     /// earlier than its own if an intermediate CA expires first.
@@ -75,11 +78,11 @@ pub struct Loaded {
     /// When the path of the certificate to a CA becomes valid, in seconds since 1970.
     valid_from: u64,
     allows_server_auth: bool,
-    /// The validity of the trusted CA to which the path of the certificate leads.
-    ca_validity: Validity,
-    /// Whether another trusted CA expires later than the CA of the certificate.
-    has_next_ca: bool,
+    /// The CA that the certificate chains to.
+    ca: TrustAnchor<'static>,
     key: Arc<SingleCertAndKey>,
+    bundle: Bundle,
+    /// The trusted CAs in `bundle`. When they change over time, a new `Loaded` replaces this one.
     roots: Arc<RootCertStore>,
     max_grace: Duration,
     revoked: Revoked,
@@ -231,10 +234,40 @@ impl Loaded {
         cas.all(|ca| self.roots.roots.contains(ca))
     }
 
-    /// The public keys of the trusted CAs.
+    /// The public keys of all CAs in `ca.crt`, including expired ones.
     pub fn ca_keys(&self) -> impl Iterator<Item = &[u8]> {
-        let cas = self.roots.roots.iter();
-        cas.map(|ca| ca.subject_public_key_info.as_ref())
+        let cas = self.bundle.cas();
+        cas.map(|ca| ca.0.subject_public_key_info.as_ref())
+    }
+
+    /// The CA that an already verified client chains to.
+    pub fn ca_of(&self, client: &CertificateChain) -> Option<CaId> {
+        let find =
+            |anchor: &TrustAnchor<'static>| self.bundle.cas().find(|ca| *ca.0 == *anchor).cloned();
+        // Searching for the path verifies the signatures again, so avoid it in the common case.
+        if let [only] = self.roots.roots.as_slice() {
+            return find(only);
+        }
+
+        let (leaf, intermediates) = client.0.split_first()?;
+        let expiry = |ca: &TrustAnchor<'_>| self.bundle.validity_of(ca).not_after;
+        let path = path::best(
+            leaf,
+            intermediates,
+            &self.roots,
+            Usage::Client,
+            now(),
+            expiry,
+        );
+        find(&path.ok()?.ca)
+    }
+
+    /// When `ca` expires, in seconds since 1970, if it is due for renewal and has a successor.
+    pub fn retiring_ca_expiry(&self, ca: &CaId) -> Option<u64> {
+        let validity = self.bundle.validity_of(&ca.0);
+        let is_retiring =
+            now() >= renewal_due(validity) && self.bundle.outlasts(validity.not_after);
+        is_retiring.then_some(validity.not_after)
     }
 
     /// Whether a client with these certificates could connect now.
@@ -253,7 +286,7 @@ impl Loaded {
 
     /// The expiry of the CA that has signed the certificate, in seconds since 1970.
     pub fn ca_not_after(&self) -> u64 {
-        self.ca_validity.not_after
+        self.bundle.validity_of(&self.ca).not_after
     }
 
     /// The time from which all processes should trust the next CA, in seconds since 1970.
@@ -261,16 +294,11 @@ impl Loaded {
     /// Returns `u64::MAX` if nothing is due: this process trusts the next CA already, and its
     /// certificate does not outlast the current CA.
     pub fn ca_renewal_due(&self) -> u64 {
-        let Validity {
-            not_before,
-            not_after,
-        } = self.ca_validity;
-        if self.has_next_ca && self.certificate.not_after <= not_after {
+        let ca = self.bundle.validity_of(&self.ca);
+        if self.bundle.outlasts(ca.not_after) && self.certificate.not_after <= ca.not_after {
             return u64::MAX;
         }
-
-        let lifetime = not_after - not_before.min(not_after);
-        not_after - (lifetime / 3).min(CA_RENEWAL_TIME.as_secs())
+        renewal_due(ca)
     }
 
     /// The settings for a connection to a server that must prove `expected`.
@@ -344,6 +372,11 @@ impl Loaded {
             refused_identity: Arc::clone(refused_identity),
         }))
     }
+}
+
+/// When a CA becomes due for renewal, in seconds since 1970.
+fn renewal_due(ca: Validity) -> u64 {
+    ca.not_after - (ca.lifetime() / 3).min(CA_RENEWAL_TIME.as_secs())
 }
 
 /// Whether a certificate can have this name: a DNS name, also `*.NAME`, or an IP address.

@@ -17,7 +17,7 @@ use trimtab_registry::printable::chosen_name;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::text;
 use trimtab_tls::certificate::CertificateChain;
-use trimtab_tls::credentials::{self, Loaded};
+use trimtab_tls::credentials::{self, CaId, Loaded};
 use trimtab_tls::{Certificate, Credentials, Identity, Role, RoleMapping};
 
 use crate::audit::{Audit, ClientRequest};
@@ -47,6 +47,8 @@ pub struct ClientConnection {
     pub certificate: Option<Certificate>,
     /// The chain of `certificate`. It is kept to verify the client again when the CAs change.
     chain: Option<CertificateChain>,
+    /// The CA that `chain` led to when the client connected.
+    ca: Option<CaId>,
     pub subject: Subject,
     /// Finds the roles of the users behind a proxy. `None` if the client is no proxy.
     user_roles: Option<Box<RoleMapping>>,
@@ -79,6 +81,7 @@ impl ClientConnection {
             address,
             certificate: None,
             chain: None,
+            ca: None,
             subject: Subject::PlainText,
             deploying_source: None,
             user_roles: None,
@@ -128,6 +131,9 @@ impl ClientConnection {
                 .then(|| Box::new(tls.roles.clone())),
             deploying_source: tls.deploying_sources.iter().find(is_client_source).cloned(),
             certificate,
+            ca: chain
+                .as_ref()
+                .and_then(|chain| tls.credentials.current().ca_of(chain)),
             chain,
             subject,
             ends_at: AtomicU64::new(ends_at.unwrap_or(u64::MAX)),
@@ -285,6 +291,12 @@ impl ClientConnection {
     pub fn needs_certificate(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|certificate| self.accepted_at >= certificate.renewal_due())
+    }
+
+    /// When the client's CA expires, if it is being retired and the certificate would outlast it.
+    pub fn retiring_ca_expiry(&self, loaded: &Loaded) -> Option<u64> {
+        let expiry = loaded.retiring_ca_expiry(self.ca.as_ref()?)?;
+        (expiry < self.certificate.as_ref()?.not_after).then_some(expiry)
     }
 
     /// Checks that the client has this access. `action` is what a user does to send `request`.

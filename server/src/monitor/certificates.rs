@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use trimtab_proto::v1::{CertificateStatus, EndingCertificate, ReplicaStatus};
+use trimtab_tls::Identity;
 
 use crate::monitor::Monitor;
 
@@ -22,23 +23,39 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
         let Some(certificate) = &client.certificate else {
             continue;
         };
-        let presented = || (String::new(), certificate.not_after);
+
+        // Each connection is reported once, under whatever expires first.
         let served = client.served_certificate();
+        if let Some(ends) = client.retiring_ca_expiry(&loaded)
+            && served
+                .as_ref()
+                .is_none_or(|(_, served_ends)| ends < *served_ends)
+        {
+            let ending = EndingCertificate {
+                ca_expires: true,
+                ..connection(&certificate.identity, ends)
+            };
+            add_local(&mut clients, ending);
+            continue;
+        }
+
+        let presented = || (String::new(), certificate.not_after);
         if let Some((served_by, ends)) =
             served.or_else(|| client.needs_certificate().then(presented))
         {
-            let identity = certificate.identity.to_string();
-            add_local(&mut clients, identity, ends, false, served_by);
+            let ending = EndingCertificate {
+                served_by,
+                ..connection(&certificate.identity, ends)
+            };
+            add_local(&mut clients, ending);
         }
     }
     for (identity, ended) in credentials.expired_clients() {
-        add_local(
-            &mut clients,
-            identity.to_string(),
-            ended,
-            true,
-            String::new(),
-        );
+        let ending = EndingCertificate {
+            refused: true,
+            ..connection(&identity, ended)
+        };
+        add_local(&mut clients, ending);
     }
 
     let mut ca_keys: Vec<u32> = loaded.ca_keys().map(crc32fast::hash).collect();
@@ -73,6 +90,7 @@ struct ClientKey {
     is_refused: bool,
     /// Whether an instance serves the certificate.
     is_served: bool,
+    ca_expires: bool,
 }
 
 fn key(client: &EndingCertificate) -> ClientKey {
@@ -80,18 +98,21 @@ fn key(client: &EndingCertificate) -> ClientKey {
         identity: client.identity.clone(),
         is_refused: client.refused,
         is_served: !client.served_by.is_empty(),
+        ca_expires: client.ca_expires,
+    }
+}
+
+fn connection(identity: &Identity, ends: u64) -> EndingCertificate {
+    EndingCertificate {
+        identity: identity.to_string(),
+        ends,
+        connections: 1,
+        ..EndingCertificate::default()
     }
 }
 
 /// Adds a connection of a client, or a refused client.
-fn add_local(clients: &mut Clients, identity: String, ends: u64, refused: bool, served_by: String) {
-    let client = EndingCertificate {
-        identity,
-        ends,
-        connections: 1,
-        refused,
-        served_by,
-    };
+fn add_local(clients: &mut Clients, client: EndingCertificate) {
     if clients.len() < IDENTITIES_MAX || clients.contains_key(&key(&client)) {
         add(clients, client);
     }

@@ -9,9 +9,10 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, TrustAnchor};
 use rustls::sign::CertifiedKey;
 
+use super::bundle::Bundle;
 use super::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, Loaded, PROVIDER, Settings, TlsError, now};
 use crate::ca_file::{self, certificates, check_no_password, roots};
-use crate::certificate::{Certificate, Validity};
+use crate::certificate::Certificate;
 use crate::path::{self, Usage};
 
 const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,6 +76,27 @@ impl Files {
         if let Some((error, FAILURES_MIN)) = &self.problem {
             tracing::warn!(%error, "the certificate files cannot be used; the earlier ones stay in use");
         }
+
+        self.update_trust();
+    }
+
+    /// Applies CA expiry, which must take effect even if the files are unchanged or unreadable.
+    fn update_trust(&mut self) {
+        let loaded = &self.loaded;
+        let trusted = loaded.bundle.trusted(&loaded.ca, loaded.max_grace, now());
+        if trusted.roots == loaded.roots.roots {
+            return;
+        }
+
+        tracing::warn!(
+            before = loaded.cas(),
+            after = trusted.len(),
+            "the trusted CAs changed because {CA_FILE} contains an expired CA"
+        );
+        self.loaded = Arc::new(Loaded {
+            roots: Arc::new(trusted),
+            ..Loaded::clone(loaded)
+        });
     }
 
     fn use_changes(&mut self, settings: &Settings) -> Result<(), TlsError> {
@@ -169,18 +191,8 @@ impl Contents {
             settings.error(KEY_FILE, reason)
         })?;
 
-        // The file can have several certificates of one CA. The one that expires last counts.
-        let validity_of = |ca: &TrustAnchor<'_>| {
-            roots
-                .roots
-                .iter()
-                .zip(&validities)
-                .filter(|(root, _)| *root == ca)
-                .map(|(_, validity)| *validity)
-                .max_by_key(|validity| validity.not_after)
-                .unwrap_or(Validity::UNLIMITED)
-        };
-        let ca_expiry = |ca: &TrustAnchor<'_>| validity_of(ca).not_after;
+        let bundle = Bundle::new(&roots, validities);
+        let ca_expiry = |ca: &TrustAnchor<'_>| bundle.validity_of(ca).not_after;
         let path_for = |usage| path::best(leaf, intermediates, &roots, usage, now(), ca_expiry);
 
         // The certificate is checked as other processes will check it, since they trust the same
@@ -191,7 +203,7 @@ impl Contents {
             return Err(invalid(format!("its identity {identity} was revoked")));
         }
 
-        let ca_validity = validity_of(&path.ca);
+        let trusted = bundle.trusted(&path.ca, settings.max_grace, now());
         Ok(Loaded {
             certificate: Certificate {
                 not_after: path.validity.not_after,
@@ -199,12 +211,10 @@ impl Contents {
             },
             valid_from: path.validity.not_before,
             allows_server_auth: path_for(Usage::Server).is_ok(),
-            ca_validity,
-            has_next_ca: validities
-                .iter()
-                .any(|ca| ca.not_after > ca_validity.not_after),
+            ca: path.ca,
             key: Arc::new(key.into()),
-            roots: Arc::new(roots),
+            bundle,
+            roots: Arc::new(trusted),
             max_grace: settings.max_grace,
             revoked: settings.revoked.clone(),
             expired: settings.expired.clone(),

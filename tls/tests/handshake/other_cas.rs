@@ -222,6 +222,51 @@ fn only_the_ca_of_the_certificate_is_due_for_renewal() {
     assert!(is_due(LONG, &[&ending, &next]), "it outlasts its CA");
 }
 
+#[tokio::test]
+async fn expired_ca_is_distrusted_after_its_grace_period_if_another_is_valid() {
+    const LONG_EXPIRED: Range<i64> = -900 * DAY..-4 * DAY;
+    let (old, new) = (Ca::new("old"), Ca::new("new"));
+    let reissued = old.root(LONG_EXPIRED) + &old.root(LONG);
+    for (case, old_root, new_validity, is_trusted) in [
+        ("past grace", old.root(LONG_EXPIRED), LONG, false),
+        ("in grace", old.root(-900 * DAY..-2 * DAY), LONG, true),
+        ("short-lived", old.root(-3 * DAY..-2 * DAY), LONG, false),
+        ("all expired", old.root(LONG_EXPIRED), LONG_EXPIRED, true),
+        ("none valid yet", old.root(LONG_EXPIRED), DAY..9 * DAY, true),
+        ("reissued", reissued, LONG, true),
+    ] {
+        let cas = old_root + &new.root(new_validity);
+        let directories =
+            [&old, &new].map(|ca| Directory::new(&ca.issue("cart", VALID, BOTH), &[], &[&cas]));
+        let [on_old, on_new] = directories.each_ref().map(Directory::load);
+
+        for (client, server) in [(&on_old, &on_new), (&on_new, &on_old)] {
+            let seen = handshake(client, server, Expected::HostName).await;
+            assert_eq!(seen.is_ok(), is_trusted, "{case}: {seen:?}");
+        }
+
+        let seen = handshake(&on_old, &on_old, Expected::HostName).await;
+        assert!(
+            seen.is_ok(),
+            "{case}: its own CA must stay trusted: {seen:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn expired_ca_is_distrusted_without_a_file_change() {
+    let (old, new) = (Ca::new("old"), Ca::new("new"));
+    let grace = GRACE_MAX.as_secs().cast_signed();
+    let cas = old.root(-900 * DAY..2 - grace) + &new.root(LONG);
+    let directories =
+        [&old, &new].map(|ca| Directory::new(&ca.issue("cart", VALID, BOTH), &[], &[&cas]));
+    let [client, server] = directories.each_ref().map(Directory::load);
+
+    until("the grace period to end", || server.current().cas() == 1).await;
+    let seen = handshake(&client, &server, Expected::HostName).await;
+    seen.expect_err("its CA has expired");
+}
+
 #[test]
 fn errors_begin_with_the_cause() {
     let (ca, team) = (Ca::new("root"), Ca::new("team"));

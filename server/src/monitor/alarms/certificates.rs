@@ -170,6 +170,12 @@ fn client_alarm(client: &EndingCertificate, now: u64) -> Alarm {
         return raise(AlarmKind::CertificateExpiring, message, "Replace it");
     }
 
+    if client.ca_expires {
+        let message = format!("{identity} uses a certificate whose CA {ends}");
+        let advice = "Reissue it from the new CA before replicas stop trusting the old one";
+        return raise(kind_of_due(client.ends, now), message, advice);
+    }
+
     if !client.served_by.is_empty() {
         let others = match client.connections.saturating_sub(1) {
             0 => String::new(),
