@@ -9,11 +9,11 @@ use prost_types::field_descriptor_proto::Type;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use tonic_prost_build::Builder;
 
-const STABLE: &str = "trimtab.v1";
+const PUBLIC: &str = "trimtab.v1";
 
 /// The packages that have a JSON form, each with its Rust module.
 pub(super) const PACKAGES: [(&str, &str); 2] = [
-    (STABLE, "crate::v1"),
+    (PUBLIC, "crate::v1"),
     ("trimtab.screens.v1alpha1", "crate::screens::v1alpha1"),
 ];
 
@@ -56,7 +56,17 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
 
 /// Messages and enums that the HTTP API also reads, in the same JSON.
-const READ: &[&str] = &["IfHeld", "IfNoData", "NamedValue", "RolloutPlan", "Rule"];
+const READ: &[&str] = &[
+    "CounterDirection",
+    "CounterRule",
+    "IfHeld",
+    "IfNoData",
+    "IgnoreRule",
+    "NamedValue",
+    "RolloutPlan",
+    "Rule",
+    "SignalThreshold",
+];
 
 /// Makes all types of the [`PACKAGES`] derive `Serialize`.
 pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
@@ -65,9 +75,11 @@ pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
     }
     for name in READ {
         let derive = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
-        builder = builder.type_attribute(format!(".{STABLE}.{name}"), derive);
+        builder = builder.type_attribute(format!(".{PUBLIC}.{name}"), derive);
     }
-    builder = builder.type_attribute(format!(".{STABLE}.RolloutPlan"), "#[serde(default)]");
+    for name in ["IgnoreRule", "RolloutPlan"] {
+        builder = builder.type_attribute(format!(".{PUBLIC}.{name}"), "#[serde(default)]");
+    }
 
     let mut fields = Vec::new();
     for (package, _) in PACKAGES {

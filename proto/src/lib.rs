@@ -21,6 +21,7 @@ pub mod json;
 pub mod latency;
 pub mod link;
 pub mod metrics_endpoint;
+pub mod plan;
 pub mod pod_metadata;
 pub mod timestamp;
 pub mod urgency;

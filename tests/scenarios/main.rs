@@ -39,6 +39,7 @@ mod policy;
 mod recovery;
 mod register_batch;
 mod roles;
+mod rollout_plan;
 mod rules;
 mod scrapes;
 #[cfg(feature = "full")]

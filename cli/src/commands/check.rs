@@ -3,7 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 use trimtab_admin::AdminClient;
-use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse};
+use trimtab_proto::v1::{CounterRule, InspectMetricsRequest, InspectMetricsResponse};
 
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
@@ -38,7 +38,7 @@ pub(crate) struct CheckArgs {
 
     /// Also look for this counter, as `rollout start` would. Can be given several times
     #[arg(long = "counter", value_name = "RULE=SELECTOR", requires = "service")]
-    counters: Vec<String>,
+    counters: Vec<CounterRule>,
 }
 
 #[derive(Debug, Default, Serialize)]

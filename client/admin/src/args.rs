@@ -58,7 +58,7 @@ pub struct SignalArgs {
         value_name = "SIGNAL=VALUE,...",
         value_delimiter = ','
     )]
-    thresholds: Vec<String>,
+    thresholds: Vec<wire::SignalThreshold>,
 
     /// What happens if callers report too few calls. With `continue`, steps pass by time [default:
     /// hold]
@@ -68,13 +68,13 @@ pub struct SignalArgs {
     /// Signals that do not count, such as latency, or single methods or traits of them, such as
     /// 'successes:GET /items' or 'responses:field price'
     #[arg(long, value_name = "SIGNAL[:METHOD],...", value_delimiter = ',')]
-    ignore: Vec<String>,
+    ignore: Vec<wire::IgnoreRule>,
 
     /// A counter in the instances' metrics, and its bad change, such as
     /// 'must-not-fall=orders_total{result="paid"}' or must-not-rise=retries_total. Can be given
     /// several times
     #[arg(long = "counter", value_name = "RULE=SELECTOR")]
-    counters: Vec<String>,
+    counters: Vec<wire::CounterRule>,
 
     /// A PromQL query from the file of `serve --queries`. Can be given several times
     #[arg(long = "query", value_name = "NAME")]

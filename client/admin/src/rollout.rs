@@ -14,7 +14,7 @@ use crate::convert::duration_to_wire;
 use crate::stubs::rollouts;
 
 /// The start of a rollout.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub struct Start {
     /// The new group of each service: 1 to 64.
     pub canaries: Vec<wire::GroupRef>,
@@ -25,7 +25,7 @@ pub struct Start {
 }
 
 /// The steps of a rollout and its options. What is empty or `None` has the default of the registry.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub struct Plan {
     /// The share of the canaries in each step: 1 to 20 rising numbers up to 10,000. The last step
     /// of at most 5,000 is the bake, and must exist. Default: 100, 500, 2,500, 5,000, 9,000.
@@ -39,8 +39,8 @@ pub struct Plan {
     pub pause_at_basis_points: Vec<u32>,
     /// Pause when any step has passed, with the cause [`Check`](wire::RolloutCause::Check).
     pub pause_for_checks: bool,
-    /// Changes of the thresholds of signals, such as `latency=1.5x` or `failures=+1%`.
-    pub thresholds: Vec<String>,
+    /// Threshold overrides, which can be parsed from text such as `latency=1.5x` or `failures=+1%`.
+    pub thresholds: Vec<wire::SignalThreshold>,
     /// What happens if a step has not passed in time. Default: the rollout is held.
     pub if_held: wire::IfHeld,
     /// What happens if too few calls are reported. Default: the rollout is held.
@@ -49,14 +49,14 @@ pub struct Plan {
     pub report_only: bool,
     /// Counters of the instances and their bad changes, such as
     /// `must-not-fall=orders_total{result="paid"}`.
-    pub counters: Vec<String>,
+    pub counters: Vec<wire::CounterRule>,
     /// The names of PromQL queries in the file of `trimtab serve --queries`.
     pub queries: Vec<String>,
     /// Whether the service may get calls that ignore the weights.
     pub allow_bypass: bool,
     /// The signals that do not count, such as `latency`, or single methods of them, such as
     /// `successes:GET /items`.
-    pub ignore: Vec<String>,
+    pub ignore: Vec<wire::IgnoreRule>,
     /// The time limit of a deploy job's check, 1 s to 24 h. Default: 5 minutes.
     pub check_timeout: Option<Duration>,
     /// Tear down the controls this long after the rollout is done, 1 s to 30 days.

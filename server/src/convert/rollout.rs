@@ -1,5 +1,7 @@
 //! Converts requests about rollouts, and their plans.
 
+use std::fmt::Display;
+use std::str::FromStr;
 use std::time::Duration;
 
 use trimtab_load::scrape::series::Selector;
@@ -106,14 +108,14 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         bake_seconds: seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
         pause_at: wire.pause_at_basis_points,
         pause_for_checks: wire.pause_for_checks,
-        thresholds: wire.thresholds,
+        thresholds: encode_rules("threshold", &wire.thresholds)?,
         if_held,
         if_no_data,
         report_only: wire.report_only,
-        counters: Selector::parse_all(&wire.counters).map(|_| wire.counters)?,
+        counters: encode_rules("counter", &wire.counters)?,
         queries: sorted_and_unique(wire.queries),
         allow_bypass: wire.allow_bypass,
-        ignore: sorted_and_unique(wire.ignore),
+        ignore: sorted_and_unique(encode_rules("ignore", &wire.ignore)?),
         check_timeout_seconds: seconds("check_timeout", wire.check_timeout)?
             .unwrap_or(default.check_timeout_seconds),
         teardown_after_seconds: seconds("teardown_after", wire.teardown_after)?,
@@ -121,7 +123,33 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
 
     plan.check()?;
     check_options(&plan)?;
+    Selector::parse_all(&plan.counters)?;
     Ok(plan)
+}
+
+/// Converts rules to their stored form, rejecting any that wouldn't decode to the same rule.
+fn encode_rules<T>(field: &str, rules: &[T]) -> Result<Vec<String>, Invalid>
+where
+    T: Display + FromStr + PartialEq,
+{
+    let encode = |rule: &T| {
+        let text = rule.to_string();
+        if text.parse::<T>().is_ok_and(|decoded| decoded == *rule) {
+            Ok(text)
+        } else {
+            Err(Invalid::new(
+                field,
+                text,
+                "must have a valid value in every required field",
+            ))
+        }
+    };
+    rules.iter().map(encode).collect()
+}
+
+/// The inverse of [`encode_rules`], which guarantees that every entry parses.
+fn decode_rules<T: FromStr>(stored: &[String]) -> Vec<T> {
+    stored.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
 /// Normalizes a list, so that plans with the same entries are equal.
@@ -196,14 +224,14 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         bake: Some(time(plan.bake_seconds)),
         pause_at_basis_points: plan.pause_at.clone(),
         pause_for_checks: plan.pause_for_checks,
-        thresholds: plan.thresholds.clone(),
+        thresholds: decode_rules(&plan.thresholds),
         if_held: if_held.into(),
         if_no_data: if_no_data.into(),
         report_only: plan.report_only,
-        counters: plan.counters.clone(),
+        counters: decode_rules(&plan.counters),
         queries: plan.queries.clone(),
         allow_bypass: plan.allow_bypass,
-        ignore: plan.ignore.clone(),
+        ignore: decode_rules(&plan.ignore),
         check_timeout: Some(time(plan.check_timeout_seconds)),
         teardown_after: plan.teardown_after_seconds.map(time),
         is_bake: plan.is_bake,

@@ -28,7 +28,8 @@ impl Operations {
         request: InspectMetricsRequest,
     ) -> Result<InspectMetricsResponse, Status> {
         let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
-        let counters = Selector::parse_all(&request.counters).map_err(from_invalid)?;
+        let counters: Vec<String> = request.counters.iter().map(ToString::to_string).collect();
+        let counters = Selector::parse_all(&counters).map_err(from_invalid)?;
         client.require_deployer_of(&self.cluster.raft.registry(), &name)?;
 
         self.cluster.raft.operator_read_barrier().await?;

@@ -9,7 +9,7 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
 use trimtab_admin::percent::WHOLE;
 use trimtab_admin::rollout::{Plan, RolloutKey, Start};
-use trimtab_proto::v1::{ActionKind, GroupRef, Rollout, RolloutState};
+use trimtab_proto::v1::{ActionKind, GroupRef, IgnoreRule, Rollout, RolloutState};
 
 use super::calls::{Calls, SharedCalls};
 use super::processes::Processes;
@@ -185,7 +185,7 @@ impl Story<'_> {
                 // All processes compete for the cores of one machine, so latencies vary by chance.
                 // These signals depend on latencies, and could roll back a good release.
                 ignore: ["latency", "open-calls", "service"]
-                    .map(str::to_owned)
+                    .map(IgnoreRule::new)
                     .into(),
                 ..Plan::default()
             },

@@ -60,7 +60,32 @@ fn flag_overrules_the_plan_file() {
     assert_eq!(plan["steps_basis_points"], json!([500, 5_000]));
     assert_eq!(plan["step_time_ms"], 120e3);
     assert_eq!(plan["bake_ms"], 1_200e3);
-    assert_eq!(plan["ignore"], json!(["size"]));
+    assert_eq!(plan["ignore"], json!([{"signal": "size", "scope": ""}]));
+}
+
+#[test]
+fn signal_flags_become_typed_plan_rules() {
+    let releases = Releases::of(CATALOG);
+    let start = "rollout start catalog v2 --threshold latency=1.5x,cpu=+2ms,failures=+0.5%,size=+9 \
+                 --ignore successes:/shop.Cart/Get --counter must-not-fall=orders_total";
+    releases.expect(0, start);
+
+    let plan = &releases.rollout()["plan"];
+    let thresholds = json!([
+        {"signal": "latency", "limit": {"ratio": 1.5}},
+        {"signal": "cpu", "limit": {"margin_ms": 2.0}},
+        {"signal": "failures", "limit": {"margin_percent": 0.5}},
+        {"signal": "size", "limit": {"margin": 9.0}},
+    ]);
+    assert_eq!(plan["thresholds"], thresholds);
+    assert_eq!(
+        plan["ignore"],
+        json!([{"signal": "successes", "scope": "/shop.Cart/Get"}])
+    );
+    assert_eq!(
+        plan["counters"],
+        json!([{"selector": "orders_total", "direction": "must_not_fall"}])
+    );
 }
 
 #[test]

@@ -67,7 +67,7 @@ fn wrong_plan_is_refused_with_its_flag() {
         ("--bake", "2d"),
         ("--step-time", "2d"),
         ("--teardown-after", "31d"),
-        ("--threshold", "latency=2"),
+        ("--threshold", "latency=+2%"),
         ("--threshold", "latency=0.5x"),
         ("--threshold", "restarts=2x"),
         ("--ignore", "cpu:GET"),
@@ -75,6 +75,13 @@ fn wrong_plan_is_refused_with_its_flag() {
         let start = format!("rollout start catalog v2 {flag} {value}");
         let rejected = releases.expect_error(2, "invalid_argument", &start);
         assert_says(&rejected.stderr, &[flag]);
+    }
+    for malformed in [
+        "--threshold latency=2",
+        "--ignore size:",
+        "--counter orders",
+    ] {
+        releases.expect(2, &format!("rollout start catalog v2 {malformed}"));
     }
     let usage = releases.expect(2, "rollout start catalog v2 --check true --no-wait");
     assert_says(&usage.stderr, &["--check"]);

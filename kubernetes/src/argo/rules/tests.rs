@@ -263,9 +263,9 @@ fn annotation_takes_only_the_flags_of_a_plan() {
         serde_json::from_value(json!({ "strategy": { "canary": { "stableService": "a" } } }))
             .unwrap();
     let plan = spec
-        .plan(r#"--steps 10%,50% --counter 'a{b="c d"}'"#)
+        .plan(r#"--steps 10%,50% --counter 'must-not-rise=a{b="c d"}'"#)
         .unwrap();
-    assert_eq!(plan.counters, [r#"a{b="c d"}"#]);
+    assert_eq!(plan.counters[0].selector, r#"a{b="c d"}"#);
     assert_eq!(
         (plan.allow_bypass, plan.teardown_after),
         (true, Some(TEARDOWN_AFTER))

@@ -1,5 +1,6 @@
 //! The name and the labels of a series, in Prometheus's text format 0.0.4.
 
+use trimtab_proto::v1::{CounterDirection, CounterRule};
 use trimtab_registry::printable::is_printable;
 use trimtab_registry::rejection::Invalid;
 
@@ -92,9 +93,9 @@ impl Selector {
     }
 
     fn parse(text: &str) -> Option<Selector> {
-        let (direction, series) = text.split_once('=')?;
-        let must_not_fall = direction == "must-not-fall";
-        if text.len() > SELECTOR_BYTES_MAX || !must_not_fall && direction != "must-not-rise" {
+        let rule: CounterRule = text.parse().ok()?;
+        let series = rule.selector.as_str();
+        if text.len() > SELECTOR_BYTES_MAX {
             return None;
         }
 
@@ -106,7 +107,7 @@ impl Selector {
 
         Some(Selector {
             series: series.to_owned(),
-            must_not_fall,
+            must_not_fall: rule.direction() == CounterDirection::MustNotFall,
             name: name.to_owned(),
             labels: labels
                 .into_iter()

@@ -2,7 +2,8 @@
 
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::calls::method;
-use trimtab_proto::v1::{MetricUnit, SignalRule};
+use trimtab_proto::v1::signal_threshold::Limit;
+use trimtab_proto::v1::{IgnoreRule, MetricUnit, SignalRule, SignalThreshold};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::rollout::Plan;
 
@@ -35,13 +36,16 @@ pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
 
 /// Checks one `--threshold`, such as `latency=2x`.
 fn check_threshold(entry: &str) -> Result<(), Invalid> {
-    let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
+    let parsed = entry
+        .parse::<SignalThreshold>()
+        .map_err(|error| Invalid::new("threshold", entry, error.to_string()))?;
+    let name = parsed.signal.as_str();
     let signal = find("threshold", entry, name, |signal| {
         signal.threshold.is_some()
     })?;
 
     if signal
-        .apply_value(Threshold::new(1.0, 0.0), value)
+        .apply_limit(Threshold::new(1.0, 0.0), parsed.limit)
         .is_none()
     {
         let rule = format!(
@@ -56,10 +60,14 @@ fn check_threshold(entry: &str) -> Result<(), Invalid> {
 
 /// Checks one `--ignore`, such as `size` or `successes:GET /items/*`.
 fn check_ignore(entry: &str) -> Result<(), Invalid> {
-    let Some((name, ignored)) = entry.split_once(':') else {
-        find("ignore", entry, entry, |_| true)?;
+    let parsed = entry
+        .parse::<IgnoreRule>()
+        .map_err(|error| Invalid::new("ignore", entry, error.to_string()))?;
+    let (name, ignored) = (parsed.signal.as_str(), parsed.scope.as_str());
+    if ignored.is_empty() {
+        find("ignore", entry, name, |_| true)?;
         return Ok(());
-    };
+    }
 
     find("ignore", entry, name, Signal::has_methods)?;
     if !method::is_valid(ignored) {
@@ -148,26 +156,31 @@ impl Signal {
         // plan accepts.
         let applies =
             |name: &str| name == self.name || (name == FAILURES && self.name == SUCCESSES);
-        let values = |entries: &[String], separator: char| -> Vec<String> {
-            entries
-                .iter()
-                .filter_map(|entry| entry.split_once(separator))
-                .filter(|(name, _)| applies(name))
-                .map(|(_, value)| value.to_owned())
-                .collect()
-        };
+        let overrides = plan
+            .thresholds
+            .iter()
+            .filter_map(|entry| entry.parse::<SignalThreshold>().ok())
+            .filter(|entry| applies(&entry.signal));
+        let ignored_methods = plan
+            .ignore
+            .iter()
+            .filter_map(|entry| entry.parse::<IgnoreRule>().ok())
+            .filter(|rule| applies(&rule.signal) && !rule.scope.is_empty())
+            .map(|rule| rule.scope);
 
         let mut threshold = self
             .threshold
             .map_or(Threshold::new(1.0, 0.0), |(default, _)| default);
-        for value in values(&plan.thresholds, '=') {
-            threshold = self.apply_value(threshold, &value).unwrap_or(threshold);
+        for entry in overrides {
+            threshold = self
+                .apply_limit(threshold, entry.limit)
+                .unwrap_or(threshold);
         }
 
         Settings {
             threshold,
             is_ignored: plan.ignore.iter().any(|name| applies(name)),
-            ignored_methods: with_ids_replaced(values(&plan.ignore, ':')),
+            ignored_methods: with_ids_replaced(ignored_methods.collect()),
         }
     }
 
@@ -178,21 +191,23 @@ impl Signal {
         ) || self.name == SIZE
     }
 
-    /// Applies a value such as "1.5x" or "+20ms". `None` if it is not valid.
-    fn apply_value(&self, threshold: Threshold, value: &str) -> Option<Threshold> {
-        let number = |text: &str, range: std::ops::RangeInclusive<f64>| {
-            text.parse().ok().filter(|number| range.contains(number))
+    /// Overrides the ratio or margin. `None` if the limit is out of range or has the wrong unit.
+    fn apply_limit(&self, threshold: Threshold, limit: Option<Limit>) -> Option<Threshold> {
+        let (_, unit) = self.threshold?;
+        let margin = match (limit?, unit) {
+            (Limit::Ratio(ratio), _) => {
+                let is_valid = (1.0..=1e3).contains(&ratio);
+                return is_valid.then_some(Threshold { ratio, ..threshold });
+            }
+            (Limit::MarginPercent(margin), MetricUnit::Ratio)
+            | (Limit::MarginMs(margin), MetricUnit::Milliseconds)
+            | (Limit::Margin(margin), MetricUnit::Count | MetricUnit::Bytes) => margin,
+            _ => return None,
         };
 
-        let Some(margin) = value.strip_prefix('+') else {
-            let ratio = number(value.strip_suffix('x')?, 1.0..=1e3)?;
-            return Some(Threshold { ratio, ..threshold });
-        };
-
-        let (suffix, scale) = self.margin_unit();
-        let margin = number(margin.strip_suffix(suffix)?, 0.0..=1e9)? / scale;
-        Some(Threshold {
-            margin,
+        let (_, scale) = self.margin_unit();
+        (0.0..=1e9).contains(&margin).then_some(Threshold {
+            margin: margin / scale,
             ..threshold
         })
     }

@@ -69,13 +69,16 @@ fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
         return false;
     }
 
-    let mut entries = stored
+    let mut overridden = stored
         .rollout
         .iter()
         .filter(|rollout| rollout.targets.iter().any(|target| target.canary == group))
         .flat_map(|rollout| &rollout.plan)
-        .flat_map(|plan| plan.ignore.iter().chain(&plan.thresholds));
-    entries.any(|entry| signals.iter().any(|signal| entry.starts_with(signal)))
+        .flat_map(|plan| {
+            let ignored = plan.ignore.iter().map(|rule| &rule.signal);
+            ignored.chain(plan.thresholds.iter().map(|threshold| &threshold.signal))
+        });
+    overridden.any(|signal| signals.contains(&signal.as_str()))
 }
 
 fn is_only_control_worse(verdict: &CanaryAnalysis) -> bool {
