@@ -7,7 +7,11 @@ lint:
   # Envoy defines these names.
   ignore: [envoy, trimtab/xds]
 breaking:
-  # The strictest rules: users generate code from these files.
-  use: [FILE]
+  # Replicas exchange beta messages during an upgrade, so even those must stay wire-compatible.
+  # `.ci/protos` also applies the strictest rules, FILE, to the stable API.
+  use: [WIRE, RPC_NO_DELETE, PACKAGE_SERVICE_NO_DELETE]
+  ignore_only:
+    RPC_NO_DELETE: [trimtab/v1]
+    PACKAGE_SERVICE_NO_DELETE: [trimtab/v1]
   # Those with a version such as v1alpha1.
   ignore_unstable_packages: true
