@@ -329,6 +329,44 @@ mod tests {
         assert_eq!(next.encode().view, after.encode_to_vec());
     }
 
+    /// Encodes a message with a field from a later release: number 1000, set to 1.
+    fn with_new_field(message: &impl Message) -> Vec<u8> {
+        [&message.encode_to_vec()[..], b"\xc0\x3e\x01"].concat()
+    }
+
+    /// Like [`with_new_field`], and appends equally extended instances as field `number`.
+    fn with_new_instances(
+        message: &impl Message,
+        number: u32,
+        instances: &[wire::Instance],
+    ) -> Vec<u8> {
+        let mut bytes = with_new_field(message);
+        for instance in instances {
+            prost::encoding::bytes::encode(number, &with_new_field(instance), &mut bytes);
+        }
+        bytes
+    }
+
+    #[test]
+    fn view_and_delta_with_new_fields_apply_without_a_resync() {
+        let mut view = sample();
+        let instances = std::mem::take(&mut view.instances);
+        let bytes = with_new_instances(&view, 6, &instances);
+        let newer = wire::ViewUpdate {
+            checksum: trimtab_proto::checksum(&bytes),
+            view: bytes.into(),
+            ..update(&view)
+        };
+
+        let (mut delta, after) = step();
+        let instances = std::mem::take(&mut delta.instances);
+        let bytes = with_new_instances(&delta, 11, &instances);
+        let delta = wire::ViewDelta::decode(&bytes[..]).unwrap();
+
+        let next = ReceivedView::decode(&newer).unwrap().apply(&delta).unwrap();
+        assert_eq!(next, received(&after));
+    }
+
     #[test]
     fn delta_for_another_view_is_refused() {
         let (delta, after) = step();
