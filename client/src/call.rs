@@ -70,7 +70,7 @@ const NOT_SENT_MAX: usize = 16;
 /// endpoints.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
 
-const AGENT: HeaderValue =
+pub(crate) const AGENT: HeaderValue =
     HeaderValue::from_static(concat!("trimtab-client/", env!("CARGO_PKG_VERSION")));
 
 /// Settings for the calls of a balancer.

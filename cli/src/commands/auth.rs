@@ -19,7 +19,7 @@ pub(crate) const EXAMPLES: &str = "\
 An identity is what a certificate proves. `trimtab cert show` prints it. For a certificate of
 `trimtab cert`, its role is enough.
 
-`auth callers` lists each process that is connected to a replica. A process without TLS stays in
+`auth callers` lists each connected process and its client version. A process without TLS stays in
 the list for a day after it disconnected. When `--plain-text` shows no process, start the replicas
 without --allow-plain-text.
 

@@ -10,6 +10,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Endpoint;
 
+use crate::call::AGENT;
 use crate::connect_timeout::ConnectTimeout;
 use crate::registry::connector::Connector;
 use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
@@ -60,6 +61,8 @@ impl Replica {
 
         let settings = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|_| "is not host:port")?
+            .user_agent(AGENT)
+            .map_err(|_| "cannot be given a user agent")?
             .concurrency_limit(REQUESTS_MAX)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)

@@ -67,6 +67,8 @@ pub struct ClientConnection {
     pub leaving: CancellationToken,
     /// Describes the first request. It stands in for `uses` while that is empty.
     first_use: OnceLock<String>,
+    /// The client library and version, taken from the first request.
+    user_agent: OnceLock<String>,
     /// Callers and instances that use the connection.
     uses: Mutex<BTreeSet<String>>,
     /// An instance of the client that serves a certificate that is due for renewal, and the end of
@@ -91,6 +93,7 @@ impl ClientConnection {
             audit: Audit::default(),
             leaving: CancellationToken::new(),
             first_use: OnceLock::new(),
+            user_agent: OnceLock::new(),
             uses: Mutex::default(),
             served: Mutex::default(),
         }
@@ -148,6 +151,22 @@ impl ClientConnection {
             .get::<Arc<ClientConnection>>()
             .cloned()
             .ok_or_else(|| Status::internal("the client of this connection is not known"))
+    }
+
+    /// Records the first product in the `User-Agent` header of the connection's first request.
+    pub(crate) fn record_user_agent(&self, headers: &http::HeaderMap) {
+        self.user_agent.get_or_init(|| {
+            headers
+                .get(http::header::USER_AGENT)
+                .and_then(|value| value.to_str().ok()?.split_whitespace().next())
+                .map(chosen_name)
+                .unwrap_or_default()
+        });
+    }
+
+    /// The client library and version, such as `trimtab-client/0.1.0`. Empty if not reported.
+    pub(crate) fn user_agent(&self) -> &str {
+        self.user_agent.get().map_or("", String::as_str)
     }
 
     /// Adds what uses the connection, such as `caller web-1`.

@@ -1,7 +1,7 @@
 //! Lists the clients of all replicas.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
 use futures_util::future::join_all;
@@ -23,10 +23,11 @@ impl Monitor {
     }
 }
 
-/// The clients of this replica. Connections of one client with the same use are added.
+/// The clients of this replica. Connections of one client with the same use and version are added.
 pub(crate) fn list_local(monitor: &Monitor, plain_text_only: bool) -> ListOwnClientsResponse {
     let connections = &monitor.net.connections;
-    let mut clients: BTreeMap<(String, Vec<String>), ConnectedClient> = BTreeMap::new();
+    let mut clients: BTreeMap<_, ConnectedClient> = BTreeMap::new();
+    let mut seen = HashSet::new();
     let mut omitted = 0;
 
     let connected = connections
@@ -44,8 +45,15 @@ pub(crate) fn list_local(monitor: &Monitor, plain_text_only: bool) -> ListOwnCli
             "" => client.address.clone(),
             identity => identity.to_owned(),
         };
+
+        // Past clients have no version, so one that has reconnected would get a second entry.
+        let is_new = seen.insert((name.clone(), client.uses.clone()));
+        if client.connections == 0 && !is_new {
+            continue;
+        }
+
         let is_full = clients.len() >= CLIENTS_MAX;
-        match clients.entry((name, client.uses.clone())) {
+        match clients.entry((name, client.uses.clone(), client.user_agent.clone())) {
             Entry::Vacant(_) if is_full => omitted += 1,
             Entry::Vacant(entry) => {
                 entry.insert(client);
@@ -84,6 +92,7 @@ fn message(client: &ClientConnection) -> ConnectedClient {
             _ => String::new(),
         },
         uses: client.uses(),
+        user_agent: client.user_agent().to_owned(),
         certificate_ends: certificate.map_or(0, |certificate| certificate.not_after),
         connections: 1,
         is_plain_text: matches!(

@@ -39,7 +39,9 @@ fn missing(list: &ListClientsResponse) -> Vec<String> {
 }
 
 fn table(list: &ListClientsResponse) -> String {
-    let mut table = Table::new(&["CLIENT", "ROLE", "USED BY", "ENDS", ">OPEN", ">REPLICA"]);
+    let mut table = Table::new(&[
+        "CLIENT", "ROLE", "USED BY", "VERSION", "ENDS", ">OPEN", ">REPLICA",
+    ]);
     for client in &list.clients {
         let name = if client.identity.is_empty() {
             &client.address
@@ -50,6 +52,7 @@ fn table(list: &ListClientsResponse) -> String {
             name.clone().into(),
             role(client),
             client.uses.join(", ").into(),
+            version(client).into(),
             certificate_end(client).into(),
             connections(client).into(),
             client.replica_id.to_string().into(),
@@ -57,6 +60,13 @@ fn table(list: &ListClientsResponse) -> String {
     }
     table.fit(2, 20);
     table.render()
+}
+
+fn version(client: &ConnectedClient) -> &str {
+    match client.user_agent.as_str() {
+        "" => NOTHING,
+        user_agent => user_agent,
+    }
 }
 
 /// The date on which the certificate of the client ends.

@@ -74,6 +74,8 @@ where
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let client = &self.connection.client;
+        client.record_user_agent(request.headers());
+
         let is_grpc = match self.protocols {
             Protocols::Grpc => true,
             Protocols::Http | Protocols::Eureka => false,
