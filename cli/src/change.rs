@@ -201,6 +201,8 @@ pub(crate) async fn edit(
                 expected_route_revision: Some(expected.unwrap_or(current.route_revision)),
                 ..plan(current.route())
             };
+            shift.check_preserves(&current)?;
+
             match context.admin.shift(&[shift], &options).await {
                 // With `--expect-revision`, the user wants to hear of a conflict.
                 Err(Error::Conflict(_)) if expected.is_none() && attempts < ATTEMPTS_MAX => {

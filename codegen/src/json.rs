@@ -48,6 +48,9 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "RoutePolicy.slow_start",
         r#"rename = "slow_start_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
     ),
+    // These only make sense for the protobuf encoding.
+    ("GetRouteResponse.policy_checksum", "skip"),
+    ("GetRouteResponse.rules_checksum", "skip"),
     // It is empty in a decoded view.
     ("View.shared_metadata", "skip"),
 ];

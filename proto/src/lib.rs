@@ -7,6 +7,7 @@
 mod alarm;
 mod display;
 mod getters;
+mod route_checksum;
 mod rule;
 mod status;
 mod visible_groups;

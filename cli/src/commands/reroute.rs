@@ -168,13 +168,26 @@ async fn change_route(
     planned: &Rerouted,
     new_route: &Route,
 ) -> Result<(), CliError> {
+    let current = context.admin.route(&planned.service).await?;
+    if current.route_revision != planned.route_revision {
+        let message = format!(
+            "the route of {} has changed in the meantime",
+            planned.service
+        );
+        return Err(CliError::new(ErrorReason::Conflict, message));
+    }
+
+    // Leaving out an unchanged policy or rule list preserves any settings from a newer release.
+    let changes_policy = new_route.policy != current.route().policy;
+    let changes_rules = new_route.rules != current.route().rules;
     let target = ShiftTarget::Weights(new_route.weights_by_group());
     let shift = ServiceShift {
         expected_route_revision: Some(planned.route_revision),
-        policy: Some(route::policy(new_route)),
-        rules: Some(new_route.rules.clone()),
+        policy: changes_policy.then(|| route::policy(new_route)),
+        rules: changes_rules.then(|| new_route.rules.clone()),
         ..ServiceShift::new(&planned.service, target)
     };
+    shift.check_preserves(&current)?;
 
     let mut options = args.record.options();
     if options.reason.is_empty() {

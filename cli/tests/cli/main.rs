@@ -72,3 +72,4 @@ mod snapshot;
 mod sources;
 mod statefulset;
 mod teardown;
+mod version_skew;

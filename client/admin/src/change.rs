@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trimtab_client::Error;
 use trimtab_client::policy::Policy;
-use trimtab_proto::v1::Rule;
+use trimtab_proto::v1::{GetRouteResponse, Rule};
 
 /// The sum of all weights of a route, in basis points: 100 percent.
 pub const WHOLE_BASIS_POINTS: u32 = 10_000;
@@ -86,6 +87,33 @@ impl ServiceShift {
             policy: None,
             rules: None,
         }
+    }
+
+    /// Checks that this shift won't erase settings that a newer release added to `current`.
+    ///
+    /// Call it before writing back an edited policy or rule list, and set `expected_route_revision`
+    /// so that the route can't change in between.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the shift replaces a policy or rules that this client can't fully
+    /// represent. Removing all rules is always allowed.
+    pub fn check_preserves(&self, current: &GetRouteResponse) -> Result<(), Error> {
+        let writes_rules = self.rules.as_ref().is_some_and(|rules| !rules.is_empty());
+        let erased = if self.policy.is_some() && current.has_newer_policy() {
+            "policy"
+        } else if writes_rules && current.has_newer_rules() {
+            "rule"
+        } else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "{} has {erased} settings that this client ({}) doesn't support and would erase; \
+             upgrade the client",
+            self.service,
+            env!("CARGO_PKG_VERSION"),
+        );
+        Err(Error::Refused(message.into()))
     }
 }
 

@@ -24,10 +24,13 @@ impl Monitor {
 
         let possibly_stale = self.cluster.possibly_stale();
         let view = self.callers.applied_view(&service)?;
+        let route = convert::route(&view.route);
         Ok(GetRouteResponse {
             service: service.to_string(),
             possibly_stale,
-            route: Some(convert::route(&view.route)),
+            policy_checksum: route.policy_checksum(),
+            rules_checksum: route.rules_checksum(),
+            route: Some(route),
             route_revision: view.route_revision.0,
         })
     }

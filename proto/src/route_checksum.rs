@@ -1,0 +1,34 @@
+//! Detects route settings from a newer release, which prost drops while decoding.
+
+use prost::Message as _;
+
+use crate::checksum;
+use crate::v1::{Balancing, FallbackPolicy, GetRouteResponse, Route, Rules};
+
+impl Route {
+    /// Computes [`GetRouteResponse::policy_checksum`].
+    pub fn policy_checksum(&self) -> u64 {
+        checksum(&self.policy.unwrap_or_default().encode_to_vec())
+    }
+
+    /// Computes [`GetRouteResponse::rules_checksum`].
+    pub fn rules_checksum(&self) -> u64 {
+        let rules = self.rules.clone();
+        checksum(&Rules { rules }.encode_to_vec())
+    }
+}
+
+impl GetRouteResponse {
+    /// Whether the policy uses fields or enum values that this release doesn't know.
+    pub fn has_newer_policy(&self) -> bool {
+        let policy = self.route().policy.unwrap_or_default();
+        self.route().policy_checksum() != self.policy_checksum
+            || Balancing::try_from(policy.balancing).is_err()
+            || FallbackPolicy::try_from(policy.fallback).is_err()
+    }
+
+    /// Whether any rule uses fields that this release doesn't know.
+    pub fn has_newer_rules(&self) -> bool {
+        self.route().rules_checksum() != self.rules_checksum
+    }
+}
