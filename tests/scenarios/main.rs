@@ -48,5 +48,6 @@ mod sources;
 mod standard_services;
 mod status;
 mod traits;
+mod version_skew;
 mod watching;
 mod xds;

@@ -280,7 +280,8 @@ impl Cluster {
         address.expect("xDS is enabled")
     }
 
-    fn channel(&self, id: u64) -> Channel {
+    /// A channel to one replica, authenticated as an operator if the cluster uses TLS.
+    pub fn channel(&self, id: u64) -> Channel {
         match &self.harness.certificates {
             Some(_) => self.channel_as(id, OPERATOR),
             None => self.endpoint(id).connect_lazy(),

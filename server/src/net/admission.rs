@@ -24,4 +24,5 @@ pub(crate) mod respond;
 pub(crate) mod response_body;
 pub(crate) mod stack;
 mod throttle_identity;
+mod unknown_fields;
 pub(crate) mod unsent;

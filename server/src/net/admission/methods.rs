@@ -130,6 +130,11 @@ impl Method {
         }
     }
 
+    /// Whether this is a change by an operator or deploy job, as opposed to a registration.
+    pub(super) fn is_operator_change(&self) -> bool {
+        self.kind == Kind::Change && matches!(self.access, Deploy | Operate)
+    }
+
     /// Whether memory pressure never delays it. Without TLS, only the method tells that a client is
     /// an operator or a replica.
     pub(super) fn is_essential(&self) -> bool {

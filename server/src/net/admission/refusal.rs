@@ -18,6 +18,11 @@ pub enum Refusal {
     // Without the path: a client can repeat a long one with a few bytes.
     #[error("there is no such request")]
     UnknownMethod,
+    #[error(
+        "this replica is too old to support field {number} of {message}; upgrade the replicas, or \
+         omit the newer option"
+    )]
+    UnknownField { message: &'static str, number: u32 },
     /// Has the value of the header `Allow`.
     #[error("this path takes only {0}")]
     WrongHttpMethod(&'static str),
@@ -67,6 +72,7 @@ impl From<Refusal> for Status {
         let exhausted = Status::resource_exhausted;
         let (reason, mut status) = match refusal {
             Refusal::UnknownMethod => ("unknown_method", Status::unimplemented(message)),
+            Refusal::UnknownField { .. } => ("unknown_field", Status::unimplemented(message)),
             Refusal::WrongHttpMethod(allowed) => {
                 let mut status = Status::unimplemented(message);
                 let allowed = MetadataValue::from_static(allowed);

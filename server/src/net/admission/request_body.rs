@@ -24,6 +24,7 @@ use crate::net::admission::limits::{
 };
 use crate::net::admission::methods::{Api, Kind, Method};
 use crate::net::admission::refusal::Refusal;
+use crate::net::admission::unknown_fields;
 
 /// The shape of any unary request. It allows 8,192 fields, and the largest valid request has 1,000.
 static REQUEST: Shape = Shape {
@@ -86,6 +87,14 @@ where
             return Ok(Body::new(body));
         }
     };
+
+    // The HTTP API rejects unknown fields when it parses the JSON.
+    if method.api == Api::Grpc
+        && method.is_operator_change()
+        && let Some(message) = uncompressed_message(&received)
+    {
+        unknown_fields::check(method.path, message)?;
+    }
     Ok(Body::new(Full::new(received)))
 }
 
@@ -95,12 +104,19 @@ where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
     let received = read_all(body, bytes_max, FRAME_HEAD_BYTES, check_one_message).await?;
-    // A first byte other than 0 marks a compressed message. That needs no check, because tonic
-    // refuses it without decoding.
-    if let Some(([0, ..], message)) = received.split_first_chunk::<FRAME_HEAD_BYTES>() {
+    if let Some(message) = uncompressed_message(&received) {
         decoded_size::check(message, &REQUEST)?;
     }
     Ok(received)
+}
+
+/// Returns the message in a gRPC frame, unless it's compressed. A compressed message needs no
+/// checks, because tonic rejects it without decoding.
+fn uncompressed_message(frame: &[u8]) -> Option<&[u8]> {
+    match frame.split_first_chunk::<FRAME_HEAD_BYTES>()? {
+        ([0, ..], message) => Some(message),
+        _ => None,
+    }
 }
 
 /// Reads a body of at most `head_bytes + bytes_max`. `check` gets all bytes so far after each part.
