@@ -174,6 +174,8 @@ pub struct HeartbeatResponse {
     pub leader_if_current: ::core::option::Option<u64>,
     #[prost(uint32, tag = "7")]
     pub cluster_version: u32,
+    #[prost(btree_map = "uint64, fixed64", tag = "8")]
+    pub outcome_hashes: ::prost::alloc::collections::BTreeMap<u64, u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueryRequest {

@@ -1207,6 +1207,8 @@ pub struct RegisterRequest {
     pub first_lease: u64,
     #[prost(bool, tag = "9")]
     pub tls: bool,
+    #[prost(uint64, optional, tag = "10")]
+    pub started_at_revision: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2186,6 +2188,7 @@ pub enum AlarmKind {
     ReplicaDisk = 34,
     ReplicaBehind = 35,
     LogsDiverged = 37,
+    StateDiverged = 60,
     OtherCluster = 38,
     Overloaded = 41,
     SizeQuota = 42,
@@ -2234,6 +2237,7 @@ impl AlarmKind {
             Self::ReplicaDisk => "ALARM_KIND_REPLICA_DISK",
             Self::ReplicaBehind => "ALARM_KIND_REPLICA_BEHIND",
             Self::LogsDiverged => "ALARM_KIND_LOGS_DIVERGED",
+            Self::StateDiverged => "ALARM_KIND_STATE_DIVERGED",
             Self::OtherCluster => "ALARM_KIND_OTHER_CLUSTER",
             Self::Overloaded => "ALARM_KIND_OVERLOADED",
             Self::SizeQuota => "ALARM_KIND_SIZE_QUOTA",
@@ -2279,6 +2283,7 @@ impl AlarmKind {
             "ALARM_KIND_REPLICA_DISK" => Some(Self::ReplicaDisk),
             "ALARM_KIND_REPLICA_BEHIND" => Some(Self::ReplicaBehind),
             "ALARM_KIND_LOGS_DIVERGED" => Some(Self::LogsDiverged),
+            "ALARM_KIND_STATE_DIVERGED" => Some(Self::StateDiverged),
             "ALARM_KIND_OTHER_CLUSTER" => Some(Self::OtherCluster),
             "ALARM_KIND_OVERLOADED" => Some(Self::Overloaded),
             "ALARM_KIND_SIZE_QUOTA" => Some(Self::SizeQuota),
@@ -2381,7 +2386,7 @@ pub struct Rollout {
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 #[serde(default)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RolloutPlan {
     #[prost(uint32, repeated, tag = "1")]
     pub steps_basis_points: ::prost::alloc::vec::Vec<u32>,
@@ -2397,8 +2402,8 @@ pub struct RolloutPlan {
     pub pause_at_basis_points: ::prost::alloc::vec::Vec<u32>,
     #[prost(bool, tag = "5")]
     pub pause_for_checks: bool,
-    #[prost(string, repeated, tag = "6")]
-    pub thresholds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "6")]
+    pub thresholds: ::prost::alloc::vec::Vec<SignalThreshold>,
     #[prost(enumeration = "IfHeld", tag = "7")]
     #[serde(deserialize_with = "crate::json::from_name::<crate::v1::IfHeld, _>")]
     #[serde(serialize_with = "crate::json::name::<crate::v1::IfHeld, _, _>")]
@@ -2409,8 +2414,8 @@ pub struct RolloutPlan {
     pub if_no_data: i32,
     #[prost(bool, tag = "9")]
     pub report_only: bool,
-    #[prost(string, repeated, tag = "10")]
-    pub ignore: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "10")]
+    pub ignore: ::prost::alloc::vec::Vec<IgnoreRule>,
     #[prost(message, optional, tag = "11")]
     #[serde(deserialize_with = "crate::json::from_milliseconds")]
     #[serde(rename = "teardown_after_ms", serialize_with = "crate::json::milliseconds")]
@@ -2419,14 +2424,67 @@ pub struct RolloutPlan {
     #[serde(deserialize_with = "crate::json::from_milliseconds")]
     #[serde(rename = "check_timeout_ms", serialize_with = "crate::json::milliseconds")]
     pub check_timeout: ::core::option::Option<::prost_types::Duration>,
-    #[prost(string, repeated, tag = "13")]
-    pub counters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "13")]
+    pub counters: ::prost::alloc::vec::Vec<CounterRule>,
     #[prost(bool, tag = "14")]
     pub allow_bypass: bool,
     #[prost(string, repeated, tag = "15")]
     pub queries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "16")]
     pub is_bake: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SignalThreshold {
+    #[prost(string, tag = "1")]
+    pub signal: ::prost::alloc::string::String,
+    #[prost(oneof = "signal_threshold::Limit", tags = "2, 3, 4, 5")]
+    pub limit: ::core::option::Option<signal_threshold::Limit>,
+}
+/// Nested message and enum types in `SignalThreshold`.
+pub mod signal_threshold {
+    #[derive(serde::Serialize)]
+    #[derive(serde::Deserialize)]
+    #[serde(deny_unknown_fields)]
+    #[serde(rename_all = "snake_case")]
+    #[derive(Clone, Copy, PartialEq, ::prost::Oneof)]
+    pub enum Limit {
+        #[prost(double, tag = "2")]
+        Ratio(f64),
+        #[prost(double, tag = "3")]
+        MarginPercent(f64),
+        #[prost(double, tag = "4")]
+        MarginMs(f64),
+        #[prost(double, tag = "5")]
+        Margin(f64),
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+#[serde(default)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IgnoreRule {
+    #[prost(string, tag = "1")]
+    pub signal: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub scope: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CounterRule {
+    #[prost(string, tag = "1")]
+    pub selector: ::prost::alloc::string::String,
+    #[prost(enumeration = "CounterDirection", tag = "2")]
+    #[serde(
+        deserialize_with = "crate::json::from_name::<crate::v1::CounterDirection, _>"
+    )]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::CounterDirection, _, _>")]
+    pub direction: i32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2609,6 +2667,40 @@ impl RolloutCause {
             "ROLLOUT_CAUSE_CONTROL_WORSE" => Some(Self::ControlWorse),
             "ROLLOUT_CAUSE_SERVICE_WORSE" => Some(Self::ServiceWorse),
             "ROLLOUT_CAUSE_CANARY_SUSPECTED" => Some(Self::CanarySuspected),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CounterDirection {
+    #[serde(rename = "unknown", skip_deserializing)]
+    Unspecified = 0,
+    MustNotRise = 1,
+    MustNotFall = 2,
+}
+impl CounterDirection {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COUNTER_DIRECTION_UNSPECIFIED",
+            Self::MustNotRise => "COUNTER_DIRECTION_MUST_NOT_RISE",
+            Self::MustNotFall => "COUNTER_DIRECTION_MUST_NOT_FALL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COUNTER_DIRECTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "COUNTER_DIRECTION_MUST_NOT_RISE" => Some(Self::MustNotRise),
+            "COUNTER_DIRECTION_MUST_NOT_FALL" => Some(Self::MustNotFall),
             _ => None,
         }
     }
@@ -3084,6 +3176,12 @@ pub struct GetRouteResponse {
     pub possibly_stale: bool,
     #[prost(string, tag = "4")]
     pub service: ::prost::alloc::string::String,
+    #[prost(fixed64, tag = "5")]
+    #[serde(skip)]
+    pub policy_checksum: u64,
+    #[prost(fixed64, tag = "6")]
+    #[serde(skip)]
+    pub rules_checksum: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4704,14 +4802,14 @@ pub struct ListRolloutsResponse {
     pub possibly_stale: bool,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InspectMetricsRequest {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub instance_id: ::prost::alloc::string::String,
-    #[prost(string, repeated, tag = "3")]
-    pub counters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "3")]
+    pub counters: ::prost::alloc::vec::Vec<CounterRule>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5563,6 +5661,8 @@ pub struct PromoteReplicaRequest {
     pub actor: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "5")]
+    pub started_at_revision: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5586,6 +5686,8 @@ pub struct RemoveReplicaRequest {
     pub actor: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "5")]
+    pub started_at_revision: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5634,6 +5736,17 @@ pub struct TransferLeadershipResponse {
     pub leader_id: u64,
 }
 #[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeUpgradeRequest {}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeUpgradeResponse {
+    #[prost(uint32, tag = "1")]
+    pub cluster_version: u32,
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeRequest {
     #[prost(string, tag = "1")]
@@ -5647,6 +5760,8 @@ pub struct RevokeRequest {
     pub reason: ::prost::alloc::string::String,
     #[prost(bool, tag = "5")]
     pub force: bool,
+    #[prost(uint64, optional, tag = "6")]
+    pub started_at_revision: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5857,6 +5972,8 @@ pub struct EndingCertificate {
     pub refused: bool,
     #[prost(string, tag = "5")]
     pub served_by: ::prost::alloc::string::String,
+    #[prost(bool, tag = "6")]
+    pub ca_expires: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5899,6 +6016,8 @@ pub struct ConnectedClient {
     #[prost(uint64, tag = "9")]
     #[serde(serialize_with = "crate::json::unix_seconds")]
     pub disconnected_at: u64,
+    #[prost(string, tag = "10")]
+    pub user_agent: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6249,6 +6368,30 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("trimtab.v1.Cluster", "TransferLeadership"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn finalize_upgrade(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinalizeUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinalizeUpgradeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Cluster/FinalizeUpgrade",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Cluster", "FinalizeUpgrade"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn revoke(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeRequest>,
@@ -6408,6 +6551,13 @@ pub mod cluster_server {
             request: tonic::Request<super::TransferLeadershipRequest>,
         ) -> std::result::Result<
             tonic::Response<super::TransferLeadershipResponse>,
+            tonic::Status,
+        >;
+        async fn finalize_upgrade(
+            &self,
+            request: tonic::Request<super::FinalizeUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinalizeUpgradeResponse>,
             tonic::Status,
         >;
         async fn revoke(
@@ -6861,6 +7011,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransferLeadershipSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Cluster/FinalizeUpgrade" => {
+                    #[allow(non_camel_case_types)]
+                    struct FinalizeUpgradeSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::FinalizeUpgradeRequest>
+                    for FinalizeUpgradeSvc<T> {
+                        type Response = super::FinalizeUpgradeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FinalizeUpgradeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::finalize_upgrade(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FinalizeUpgradeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
