@@ -191,7 +191,8 @@ impl BalancerBuilder {
 
     /// Whether requests may be forwarded from end users, who mustn't be able to make an instance
     /// look unhealthy. If so, a request's `grpc-timeout` header is dropped, and a gRPC request that
-    /// times out waiting for its own request stream doesn't count as an error.
+    /// times out or gets no successful response while its request stream is stalled doesn't count
+    /// as an error.
     ///
     /// The default is `false` for a [`Balancer`], because tonic's `Request::set_timeout` uses that
     /// header, and `true` for an [HTTP client](crate::http_client).

@@ -317,7 +317,7 @@ impl Call {
     }
 
     /// Ends an attempt that has no response, and schedules the next one if that is allowed.
-    fn attempt_failed(&mut self, in_flight: InFlight, failure: Failure) {
+    fn attempt_failed(&mut self, in_flight: InFlight, mut failure: Failure) {
         let endpoint = Arc::clone(in_flight.endpoint());
         self.last_failure = Some(LastFailure::Error(Error::Broken {
             service: self.channel.service().to_string(),
@@ -326,6 +326,11 @@ impl Call {
         }));
         if let Some(unsent) = failure.unsent {
             self.body.restore(unsent);
+        }
+
+        // A refusal is only harmless if the request can be sent elsewhere.
+        if failure.outcome == Outcome::NotSent && !self.body.is_available() {
+            failure.outcome = Outcome::ConnectionLost;
         }
 
         in_flight.end(failure.outcome);
@@ -513,8 +518,9 @@ impl Call {
         // The outcome stays `None` if only the rest of the response can decide it.
         let outcome = if head_outcome.is_some() {
             head_outcome
-        } else if self.is_grpc && !is_grpc {
-            // The response comes from a server of another protocol.
+        } else if self.is_grpc && !is_grpc && !self.options.is_untrusted {
+            // The response comes from a server of another protocol. That only follows if an end
+            // user didn't choose the content type.
             Some(Outcome::Failure)
         } else if is_complete {
             let (_, outcome) = classify::response_end(status, None, is_grpc, self.limit);

@@ -124,6 +124,13 @@ impl Client {
         group: impl Into<String>,
         address: impl Into<String>,
     ) -> RegistrationBuilder {
+        if let Ok(Some(false)) = setting(None, environment::REGISTER) {
+            tracing::warn!(
+                "Client::register ignores TRIMTAB_REGISTER=false; if `trimtab run` or Kubernetes \
+                 also registers this address, the registrations will conflict"
+            );
+        }
+
         let inner = Arc::clone(&self.inner);
         RegistrationBuilder::new(inner, service.into()).located(group.into(), address.into())
     }

@@ -92,6 +92,7 @@ impl InFlight {
 
     /// Call it when the headers of a response arrived. `outcome` is set if they decide it.
     pub(crate) fn response_started(&mut self, outcome: Option<Outcome>) {
+        self.endpoint.connection.record_response();
         if outcome.is_none_or(Outcome::is_answer) {
             self.endpoint
                 .response_started(&mut self.call, Instant::now());

@@ -167,7 +167,7 @@ fn why_none(
     }
 
     if known > 0 && not_ready == known {
-        return format!("is ready: {known} known; `trimtab status` shows the reasons");
+        return format!("is ready: {known} known; `trimtab status SERVICE` shows the reasons");
     }
 
     let last_error = match last_error {
@@ -279,7 +279,7 @@ impl From<trimtab_client_core::error::Error> for Error {
     }
 }
 
-/// Recovers this crate's error from a middleware stack.
+/// Recovers this crate's error from a middleware stack, unless another middleware has wrapped it.
 #[cfg(feature = "reqwest")]
 impl From<reqwest_middleware::Error> for Error {
     fn from(error: reqwest_middleware::Error) -> Self {

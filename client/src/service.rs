@@ -8,7 +8,6 @@ use arc_swap::ArcSwap;
 use http::request;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trimtab_client_core::balance::endpoint::Connection;
@@ -45,7 +44,8 @@ const FORMER_PICKER_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct ServiceChannel {
     shared: Arc<Shared>,
     subscription: Arc<Subscription>,
-    worker: JoinHandle<()>,
+    /// Cancelled when the worker's task is dropped, for example along with its runtime.
+    stopped: CancellationToken,
     _stop: DropGuard,
     /// Keeps the watch and the load reports running.
     _streams: Arc<DropGuard>,
@@ -112,12 +112,15 @@ impl ServiceChannel {
             ),
             subscription: Arc::clone(&subscription),
         };
-        let worker = shared.context.runtime.spawn(worker.run(stop.clone()));
+        shared
+            .context
+            .runtime
+            .spawn(worker.run(stop.clone(), stop.clone().drop_guard()));
 
         Self {
             shared,
             subscription,
-            worker,
+            stopped: stop.clone(),
             _stop: stop.drop_guard(),
             _streams: streams,
         }
@@ -141,7 +144,7 @@ impl ServiceChannel {
 
     /// Fails if the client's runtime has shut down, since the route would never be updated again.
     pub(crate) fn check_running(&self) -> Result<(), Error> {
-        if self.worker.is_finished() {
+        if self.stopped.is_cancelled() {
             return Err(Error::RuntimeShutDown);
         }
         Ok(())
@@ -249,6 +252,7 @@ impl ServiceChannel {
                 tokio::select! {
                     Ok(()) = version.changed() => {}
                     () = stream_freed => {}
+                    () = self.stopped.cancelled() => return None,
                 }
             }
         };
@@ -258,6 +262,7 @@ impl ServiceChannel {
             None => picked.await,
         };
 
+        self.check_running()?;
         let in_flight = picked.ok_or_else(|| self.why_no_endpoint(request))?;
         waiting.found();
         Ok(in_flight)
@@ -284,7 +289,9 @@ impl ServiceChannel {
 
         let reason = match *self.subscription.view_state().borrow() {
             ViewState::Unknown => "the registry has not answered yet; check TRIMTAB_ENDPOINTS",
-            ViewState::Absent { .. } => "no service of this name is registered",
+            ViewState::Absent { .. } => {
+                "no service of this name is registered, or it has never had a ready instance"
+            }
             _ => return error,
         };
         // If TLS has prevented the first view, that error explains more than a missing instance.
@@ -390,7 +397,7 @@ impl Shared {
 // === impl Worker ===
 
 impl Worker {
-    async fn run(mut self, stop: CancellationToken) {
+    async fn run(mut self, stop: CancellationToken, _running: DropGuard) {
         let mut view_state = self.subscription.view_state();
         view_state.mark_changed();
 

@@ -7,7 +7,7 @@ mod task;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use http::uri::{Authority, Scheme};
 use http::{Request, Response};
@@ -41,6 +41,10 @@ pub(crate) struct Subchannel {
     http1: Arc<http1::Pool>,
     /// Set on every HTTP/2 read, which shows that the server isn't hung.
     heard: Arc<AtomicBool>,
+    /// The number of connections lost since the last response.
+    fruitless_connections: AtomicU32,
+    /// Notified when an HTTP/1.1 response arrives while the endpoint is reconnecting.
+    responded: Notify,
     /// The lock also serializes state changes. Picks read the state without it, from `stats`.
     next_attempt: Mutex<NextAttempt>,
     /// Tells the task that the state or `next_attempt` has changed.
@@ -83,6 +87,8 @@ impl Subchannel {
             http2: Arc::new(http2),
             http1: Arc::default(),
             heard: Arc::default(),
+            fruitless_connections: AtomicU32::new(0),
+            responded: Notify::new(),
             next_attempt: Mutex::new(NextAttempt::AfterBackoff),
             wake: Notify::new(),
             closing: CancellationToken::new(),
@@ -104,6 +110,15 @@ impl Subchannel {
     /// Reserves an HTTP/2 stream, unless there's no connection or all streams are in use.
     pub(crate) fn acquire_stream(&self) -> Option<StreamPermit> {
         self.http2.acquire()
+    }
+
+    pub(crate) fn record_response(&self) {
+        self.fruitless_connections.store(0, Ordering::Relaxed);
+
+        let is_http1 = matches!(self.context.protocol, Protocol::Http1 { .. });
+        if is_http1 && self.state() == ConnectionState::Reconnecting {
+            self.responded.notify_one();
+        }
     }
 
     /// Triggers outlier detection, because consecutive failures have reached their limit.

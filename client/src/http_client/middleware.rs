@@ -123,7 +123,7 @@ impl HttpMiddleware {
             service.send(request.map(tonic::body::Body::new), left)
         });
 
-        let policy = WithinService::new(self.follows_redirects);
+        let policy = WithinService::new(&request, self.follows_redirects);
         let response = FollowRedirect::with_policy(send_once, policy).oneshot(request);
         to_reqwest(response.await?, &uri, url)
     }
@@ -139,7 +139,7 @@ fn to_reqwest(
     if let Some(RequestUri(last)) = head.extensions.remove()
         && last != *uri
     {
-        url = Url::parse(&to_service_uri(&last).to_string()).map_err(Error::invalid)?;
+        url = Url::parse(&to_service_uri(uri, &last).to_string()).map_err(Error::invalid)?;
     }
 
     // A response's URL can only be set through a builder.

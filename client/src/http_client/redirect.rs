@@ -1,6 +1,7 @@
 //! Follows redirects within a service.
 
-use http::uri::Scheme;
+use http::header::HOST;
+use http::uri::Authority;
 use http::{Request, Uri};
 use reqwest::Body;
 use tower_http::follow_redirect::policy::{Action, Attempt, Policy};
@@ -16,13 +17,19 @@ const REDIRECTS_MAX: usize = 10;
 pub(super) struct WithinService {
     is_enabled: bool,
     followed: usize,
+    service: Uri,
+    /// The request's own `Host` header, which servers put into their redirects.
+    virtual_host: Option<Authority>,
 }
 
 impl WithinService {
-    pub(super) fn new(is_enabled: bool) -> Self {
+    pub(super) fn new(request: &Request<Body>, is_enabled: bool) -> Self {
+        let host = request.headers().get(HOST);
         Self {
             is_enabled,
             followed: 0,
+            service: request.uri().clone(),
+            virtual_host: host.and_then(|host| host.as_bytes().try_into().ok()),
         }
     }
 }
@@ -33,9 +40,10 @@ impl Policy<Body, Error> for WithinService {
             return Ok(Action::Stop);
         }
 
-        let from = attempt.previous().host().unwrap_or_default();
+        let from = self.service.host().unwrap_or_default();
         let to = attempt.location().host().unwrap_or_default();
-        if !to.eq_ignore_ascii_case(from) {
+        let alias = self.virtual_host.as_ref().map_or(from, Authority::host);
+        if !to.eq_ignore_ascii_case(from) && !to.eq_ignore_ascii_case(alias) {
             return Err(Error::invalid(format!(
                 "{from} redirected the request to another host, {to:?}; set \
                  HttpBuilder::follow_redirects(false) to handle redirects yourself"
@@ -54,7 +62,7 @@ impl Policy<Body, Error> for WithinService {
 
     fn on_request(&mut self, request: &mut Request<Body>) {
         if self.followed > 0 {
-            *request.uri_mut() = to_service_uri(request.uri());
+            *request.uri_mut() = to_service_uri(&self.service, request.uri());
         }
     }
 
@@ -64,11 +72,10 @@ impl Policy<Body, Error> for WithinService {
     }
 }
 
-/// Removes the scheme and port that an instance put into a redirect. The next request is balanced
-/// again, with the port and TLS settings of whichever instance is picked.
-pub(super) fn to_service_uri(location: &Uri) -> Uri {
-    let mut parts = location.clone().into_parts();
-    parts.scheme = Some(Scheme::HTTP);
-    parts.authority = location.host().and_then(|host| host.parse().ok());
+/// Replaces the origin that an instance put into a redirect with the service's. The next request is
+/// balanced again, with the port and TLS settings of whichever instance is picked.
+pub(super) fn to_service_uri(service: &Uri, location: &Uri) -> Uri {
+    let mut parts = service.clone().into_parts();
+    parts.path_and_query = location.path_and_query().cloned();
     Uri::from_parts(parts).unwrap_or_else(|_| location.clone())
 }

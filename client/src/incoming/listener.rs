@@ -35,6 +35,11 @@ const HANDSHAKES_MAX: usize = 256;
 /// mustn't lock other callers out.
 const EVICT_AFTER: Duration = Duration::from_secs(2);
 
+/// Evictions suggest a flood, so for a while after each one, handshakes get less time. Otherwise
+/// stalled connections would fill the accept queue faster than they're evicted.
+const FLOOD_PERIOD: Duration = Duration::from_secs(10);
+const FLOOD_EVICT_AFTER: Duration = Duration::from_millis(100);
+
 /// The pause after an error of the listener. There may be no file descriptors.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
 
@@ -60,6 +65,7 @@ pub struct Incoming {
     handshake_order: VecDeque<(Instant, AbortHandle)>,
     /// Wakes the listener when the oldest handshake can be evicted.
     eviction: Option<Pin<Box<Sleep>>>,
+    flood_until: Instant,
     /// The open connections of each identity, to limit the files that callers use.
     by_identity: OpenConnections,
     /// The end of the [`ERROR_PAUSE`] after the last attempt to accept, if that has failed.
@@ -104,6 +110,7 @@ impl Incoming {
             handshakes: JoinSet::new(),
             handshake_order: VecDeque::new(),
             eviction: None,
+            flood_until: Instant::now(),
             by_identity: OpenConnections::new(*FILES - *FILES / 4),
             pause: None,
             next_warning: Instant::now(),
@@ -213,9 +220,15 @@ impl Incoming {
         if self.handshake_order.len() >= handshakes_max
             && let Some((started, oldest)) = self.handshake_order.front()
         {
-            let timer = Box::pin(sleep_until(*started + EVICT_AFTER));
+            let patience = if Instant::now() < self.flood_until {
+                FLOOD_EVICT_AFTER
+            } else {
+                EVICT_AFTER
+            };
+            let timer = Box::pin(sleep_until(*started + patience));
             ready!(self.eviction.insert(timer).as_mut().poll(cx));
 
+            self.flood_until = Instant::now() + FLOOD_PERIOD;
             oldest.abort();
             self.handshake_order.pop_front();
         }

@@ -32,8 +32,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// running either way.
 ///
 /// **Use this for instance-local failures only.** If every instance in a release goes unready, its
-/// traffic fails over to another release, such as the previous one if it's still running. If there
-/// is none, all requests fail, even those that don't need the failed dependency.
+/// traffic fails over to another release, even a new one that you haven't given any traffic. If
+/// there is none, all requests fail, even those that don't need the failed dependency.
 ///
 /// If `trimtab run` or Kubernetes registers the process, their readiness probe decides instead.
 /// Serve [`is_ready`](Self::is_ready) from the endpoint that they probe.

@@ -270,6 +270,23 @@ async fn request_that_the_instance_did_not_process_goes_to_another() {
     }
 }
 
+#[tokio::test]
+async fn refused_stream_that_cannot_be_resent_counts_against_the_release() {
+    let refusing = BrokenInstance::start(go_away(0)).await;
+    let (registry, client) = client_of(&[&refusing.address]).await;
+    let balancer = client.service("catalog").connect().await.unwrap();
+
+    let frames = tokio_stream::pending::<Result<Frame<Bytes>, Status>>();
+    post(&balancer, "/", Body::new(StreamBody::new(frames)))
+        .await
+        .unwrap_err();
+
+    let reported = registry.until("an error", |clients| {
+        clients.load("catalog", "v1").errors == 1
+    });
+    reported.await.unwrap();
+}
+
 /// The request body is a stream, so the client has no copy of it for a retry.
 #[tokio::test]
 async fn stream_that_was_not_sent_goes_to_another_instance() {

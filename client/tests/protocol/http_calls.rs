@@ -239,6 +239,11 @@ async fn settings_of_the_client_and_of_a_request_reach_the_instance() {
         r#""catalog.trimtab" "search" 2h [7]"#
     );
 
+    let aliased = http
+        .get(format!("{URL}away"))
+        .header("host", "other.trimtab");
+    assert_eq!(text(aliased).await, r#""other.trimtab" "shop" 1h "#);
+
     let error = http.get(format!("{URL}away")).send().await.unwrap_err();
     assert!(matches!(error.into(), Error::Invalid(_)));
 

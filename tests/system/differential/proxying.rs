@@ -92,6 +92,18 @@ async fn forwarded_grpc_timeout_is_ignored_and_not_passed_on() {
 }
 
 #[tokio::test]
+async fn forged_grpc_content_type_is_not_blamed_on_the_instance() {
+    let proxy = Proxy::start().await;
+
+    let mut request = post("/", Body::empty());
+    let headers = request.headers_mut();
+    headers.insert("content-type", "application/grpc".parse().unwrap());
+
+    assert!(proxy.forward(request).await);
+    assert_eq!(proxy.errors().await, 0);
+}
+
+#[tokio::test]
 async fn stalled_and_failed_uploads_are_not_blamed_on_the_instance() {
     let proxy = Proxy::start().await;
     let stalled = || post("/", upload(Duration::MAX, Ok("")));

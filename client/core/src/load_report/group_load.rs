@@ -434,6 +434,8 @@ impl OpenCall {
             Outcome::Failure if self.status == Status::TIMEOUT => {
                 upload.explains_delay(self.started, now)
             }
+            // The server accepted the stream, so an idle request body is normal.
+            Outcome::Failure | Outcome::Overloaded if self.latency.is_some() => upload.has_failed(),
             Outcome::Failure
             | Outcome::ClientError
             | Outcome::Reset

@@ -42,7 +42,19 @@ impl Upload {
     /// Whether the body failed, or the request has spent most of its time waiting for it.
     pub(super) fn explains_delay(&self, started: Instant, now: Instant) -> bool {
         let state = self.state();
-        state.has_failed || state.total_stall(now) * 2 > now.saturating_duration_since(started)
+        let elapsed = now.saturating_duration_since(started);
+
+        // If it's the instance's turn, it's only excused if it has had hardly any of the time.
+        let share = if state.stalled_since.is_some() {
+            0.5
+        } else {
+            0.9
+        };
+        state.has_failed || state.total_stall(now) > elapsed.mul_f64(share)
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.state().has_failed
     }
 
     /// Whether the body failed, or the server may have given up waiting for the rest of it.
@@ -81,6 +93,6 @@ mod tests {
         upload.resume(at(3_000));
         assert!(!upload.explains_error(at(3_010)));
         assert!(upload.explains_delay(start, at(3_010)));
-        assert!(!upload.explains_delay(start, at(7_000)));
+        assert!(!upload.explains_delay(start, at(3_500)));
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! | Event | New state |
 //! |---|---|
-//! | An attempt succeeds | `Connected` |
+//! | An attempt succeeds, or a pooled HTTP/1.1 connection responds | `Connected` |
 //! | The server closes a working connection, for example with GOAWAY | `Connecting` |
 //! | A working connection breaks, or a request can't connect | `Reconnecting` |
 //! | An attempt times out early in an outage, or the instance becomes ready | `Reconnecting` |
-//! | An attempt fails otherwise, or a connection is lost before it has worked | `Disconnected` |
+//! | An attempt fails otherwise, or a connection is lost before it was used | `Disconnected` |
 
 use std::future::pending;
 use std::sync::Arc;
@@ -26,6 +26,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 
 /// A connection has worked if it carried a request or stayed open this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
+
+/// After this many connections without a response, the server may be refusing every request, so
+/// carrying one no longer counts.
+const FRUITLESS_MAX: u32 = 3;
 
 /// How long an endpoint whose connection attempts time out is still worth waiting for. Unlike a
 /// refusal, a timeout may only mean that it's paused or overloaded. gRPC waits just as long.
@@ -66,19 +70,26 @@ impl Subchannel {
     async fn keep_connected(&self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
-            self.connect(&mut backoff).await;
+            tokio::select! {
+                () = self.connect(&mut backoff) => {}
+                // A server with a thread per connection may never accept a probe while our pooled
+                // connections occupy all of its threads.
+                () = self.responded.notified() => {}
+            }
             tracing::debug!(address = %self.address, "instance connected");
             self.set_state(ConnectionState::Connected);
 
             let connected_at = Instant::now();
             let loss = self.until_lost().await;
             let was_stable = connected_at.elapsed() >= STABLE_AFTER;
-            let has_worked = self.http2.take_was_used() || was_stable;
+            let was_used = self.http2.take_was_used();
+            let fruitless = self.fruitless_connections.fetch_add(1, Ordering::Relaxed);
+            let has_worked = was_stable || (was_used && fruitless < FRUITLESS_MAX);
 
             let state = match loss {
                 Loss::Closed if has_worked => ConnectionState::Connecting,
                 Loss::Unreachable => ConnectionState::Reconnecting,
-                _ if has_worked => ConnectionState::Reconnecting,
+                _ if has_worked || was_used => ConnectionState::Reconnecting,
                 _ => ConnectionState::Disconnected,
             };
             self.record_failure(state, loss.into());
