@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{HeaderValue, USER_AGENT};
+use http::header::USER_AGENT;
 use http::{Request, Response, request};
 use http_body::Body as _;
 use hyper::body::Incoming;
@@ -28,6 +28,7 @@ use crate::endpoint::{Endpoint, InFlight, Outcome};
 use crate::error::Error;
 use crate::propagation::Propagated;
 use crate::service::ServiceChannel;
+use crate::user_agent::AGENT;
 
 pub(crate) mod attempt;
 pub(crate) mod classify;
@@ -69,9 +70,6 @@ const NOT_SENT_MAX: usize = 16;
 /// delay, because it goes to another endpoint. A failure at two endpoints may be common to all
 /// endpoints.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
-
-pub(crate) const AGENT: HeaderValue =
-    HeaderValue::from_static(concat!("trimtab-client/", env!("CARGO_PKG_VERSION")));
 
 /// Settings for the calls of a balancer.
 #[derive(Debug, Clone, Default)]

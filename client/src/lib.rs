@@ -148,6 +148,7 @@ mod service;
 mod shutdown;
 mod static_addresses;
 mod tls;
+mod user_agent;
 
 #[doc(inline)]
 pub use trimtab_client_core::{explain, policy};

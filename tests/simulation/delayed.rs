@@ -72,6 +72,8 @@ fn next(registry: &Registry) -> Position {
 
 impl World {
     pub(crate) fn check_delayed_commands(&mut self) -> Result<(), String> {
+        self.ledger.is_scripted = true;
+
         let row = &ROWS[self.chance.index(ROWS.len())];
         let is_replay = self.chance.per_mille(500);
         check(self, row, is_replay)

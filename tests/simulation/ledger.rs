@@ -141,6 +141,8 @@ pub(crate) struct Ledger {
     /// The registry that was lost before the run, if there was one.
     pub(crate) former: Option<Former>,
     pub(crate) rollouts: RolloutLedger,
+    /// Set once rollout moves come from a script, so there's no analysis to check them against.
+    pub(crate) is_scripted: bool,
 }
 
 /// A view, and what callers use to compare it.
@@ -182,6 +184,7 @@ impl Ledger {
             expired: 0,
             former: None,
             rollouts: RolloutLedger::default(),
+            is_scripted: false,
         };
         ledger.note_state();
         ledger
@@ -388,9 +391,11 @@ impl Ledger {
             let before = self.registry.clone();
             let applied = self.registry.apply(at, &command);
             check_step((&before, &self.registry), at, &command, &applied)?;
-            let (states, is_accepted) = ((&before, &self.registry), applied.outcome.is_ok());
-            let checked = (self.rollouts).check(states, (at, self.now), &command, is_accepted);
-            checked.map_err(|reason| format!("at {index}: {reason}: {command:?}"))?;
+            if !self.is_scripted {
+                let (states, is_accepted) = ((&before, &self.registry), applied.outcome.is_ok());
+                let checked = (self.rollouts).check(states, (at, self.now), &command, is_accepted);
+                checked.map_err(|reason| format!("at {index}: {reason}: {command:?}"))?;
+            }
             self.check_living(&recorded.data, &command, &applied, heard)?;
             self.results.insert(index, applied.outcome.clone());
             self.note_views(&applied.events);

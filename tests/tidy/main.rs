@@ -108,7 +108,7 @@ fn neither_protoc_nor_rust_protobuf_is_needed() {
 /// could add them.
 #[test]
 fn crates_without_io_depend_on_data_alone() {
-    let registry = ["arcstr", "imbl", "prost", "thiserror"];
+    let registry = ["arcstr", "imbl", "prost", "thiserror", "xxhash-rust"];
     assert_eq!(dependencies("server/registry"), registry);
     assert_eq!(
         dependencies("server/load"),

@@ -10,11 +10,11 @@ use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Endpoint;
 
-use crate::call::AGENT;
 use crate::connect_timeout::ConnectTimeout;
 use crate::registry::connector::Connector;
 use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
 use crate::tls::Credentials;
+use crate::user_agent::AGENT;
 
 /// The maximum number of requests that wait for a replica. After a much larger burst, the replica
 /// may close the connection.

@@ -108,11 +108,14 @@ async fn acknowledged_command_survives_a_restart() {
     until(&handle, |status| status.caught_up).await;
     assert_eq!(instances(&handle), 1);
     let told = recorder.told();
-    assert_eq!(told.first(), Some(&ListenerCall::Restored { instances: 0 }));
-    assert!(told.contains(&ListenerCall::Applied {
-        events: 4,
-        instances: 1
-    }));
+    assert_eq!(told.first(), Some(&ListenerCall::Restored { instances: 1 }));
+
+    // A clean shutdown leaves nothing to replay.
+    assert!(
+        !told
+            .iter()
+            .any(|call| matches!(call, ListenerCall::Applied { .. }))
+    );
     handle.shutdown().await;
 }
 
@@ -125,8 +128,9 @@ async fn restarted_replica_continues_from_the_latest_snapshot() {
         let command = register("catalog", &format!("i{number}"));
         handle.propose(command).await.expect("is applied");
     }
-    let status = until(&handle, |status| status.snapshot_index >= 20).await;
+    until(&handle, |status| status.snapshot_index >= 20).await;
     handle.shutdown().await;
+    let applied = handle.registry().applied().index;
 
     let (handle, recorder) = start_in(directory.path());
     assert!(matches!(
@@ -134,7 +138,7 @@ async fn restarted_replica_continues_from_the_latest_snapshot() {
         Some(ListenerCall::Restored { instances }) if *instances >= 18
     ));
     let restarted = until(&handle, |status| status.caught_up).await;
-    assert_eq!(restarted.snapshot_index, status.snapshot_index);
+    assert_eq!(restarted.snapshot_index, applied);
     assert_eq!(instances(&handle), 25);
     handle.shutdown().await;
 }
