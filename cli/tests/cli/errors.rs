@@ -133,7 +133,7 @@ fn every_command_gives_up_after_its_timeout() {
         // The first request of these commands is the change itself. So the registry may have made
         // the change.
         let may_be_made = match command {
-            ["cluster", what, ..] => *what != "status",
+            ["cluster", what, ..] => matches!(*what, "add" | "transfer"),
             _ => command[0] == "register",
         };
         let reason = if may_be_made {

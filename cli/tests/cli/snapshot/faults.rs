@@ -12,7 +12,8 @@ use crate::process::{run, trimtab};
 fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
     let (mut registry, held) = registry();
     drop(held);
-    assert_eq!(registry.stop(1), Some(0));
+    // After a clean shutdown, a snapshot would make up for a damaged log.
+    registry.kill(1);
     let (data, copy) = (
         registry.data_dir(1).display().to_string(),
         registry.beside("copy.snap"),
