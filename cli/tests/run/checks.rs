@@ -69,7 +69,8 @@ async fn a_grpc_server_is_asked_for_its_health() {
 #[tokio::test(flavor = "multi_thread")]
 async fn program_that_is_never_ready_is_stopped_with_exit_code_124() {
     let fixture = Fixture::open().await;
-    let flags = ["--start-timeout", "300ms"];
+    // The program has to install its signal handler before the timeout, even on a busy machine.
+    let flags = ["--start-timeout", "5s"];
     let (mut supervisor, mut program) = fixture.start(&flags).await;
     program.until("signal TERM").await;
     program.tell("exit 0").await;

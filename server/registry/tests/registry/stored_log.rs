@@ -4,7 +4,6 @@
 //! during an upgrade. Gate the change on `Registry::cluster_version`. Never re-record the log of a
 //! released cluster version, which is why `TRIMTAB_BLESS` has no effect here.
 
-use std::collections::HashSet;
 use std::{fs, mem};
 
 use proptest::strategy::{Strategy, ValueTree};
@@ -53,7 +52,7 @@ fn apply(world: &mut World, command: &Command) -> Entry {
 fn recorded_commands_have_their_recorded_outcomes() {
     let log = Log::decode(&*fs::read(PATH).unwrap()).unwrap();
     let mut world = World::default();
-    let mut types = HashSet::new();
+    let mut types = Vec::new();
 
     for (position, recorded) in log.entries.iter().enumerate() {
         if recorded.index == 1 {
@@ -67,7 +66,11 @@ fn recorded_commands_have_their_recorded_outcomes() {
             (recorded.is_accepted, recorded.outcome_hash),
             "entry {position} needs a version gate: {command:#?}"
         );
-        types.insert(mem::discriminant(&command));
+
+        let kind = mem::discriminant(&command);
+        if !types.contains(&kind) {
+            types.push(kind);
+        }
     }
     assert_eq!(types.len(), 19, "the log lacks a command type");
 }
