@@ -152,6 +152,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "(tally.ready_capacity < needed * 9 / 10)",
     ),
     // The program.
+    ("cli/Cargo.toml", "default-run = \"trimtab\"\n", ""),
     (
         "cli/Cargo.toml",
         "[[bin]]
